@@ -174,11 +174,9 @@ impl NodeStatusBuilder {
             conditions: self.conditions.clone(),
             addresses: self.addresses.clone(),
             node_info: Some(self.info.clone()),
-            volumes: Vec::new(), // the session adds them
-            patched_resources: Vec::new(),
-            kubelet_port: 0,           // the session sets it
-            announcements: Vec::new(), // likewise
             images,
+            // The session and the controller set the other fields.
+            ..NodeStatus::default()
         }
     }
 }

@@ -219,6 +219,7 @@ impl Session {
         let certificate = identity.borrow_and_update().certificate.clone();
         let open = self.open(first).await?;
         let (heartbeats, member_level) = (Heartbeats::new(&open.welcome), open.welcome.schema_level);
+        self.node.context.csi_link.report_again(open.welcome.csi_reports);
         self.updates.push(Update::Welcome(open.welcome));
         self.health.record_connect();
         tracing::info!("in session with a controller");
@@ -250,6 +251,7 @@ impl Session {
             .build(&pressure, &self.node.context.images)
             .await;
         status.volumes = self.node.context.volumes.statuses();
+        crate::devices::add_to_status(&self.node.context.devices, &mut status);
         status.kubelet_port = (*self.node.kubelet_port.borrow()).into();
         status.announcements = self.node.announcements.borrow().clone();
         status

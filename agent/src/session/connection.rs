@@ -107,6 +107,7 @@ impl Connection<'_> {
                 Ok(()) = self.session.reached.changed(), if accepts_reached => due.reached = true,
                 () = pods.wait_for_reports() => {}
                 () = node.context.events.wait_until_due() => due.events = true,
+                () = node.context.devices.wait_for_change() => status_checks.reset_immediately(),
                 () = node.context.volumes.wait_for_change() => status_checks.reset_immediately(),
                 // Other nodes are waiting for this node's WireGuard keys.
                 Ok(()) = transport.changed() => status_checks.reset_immediately(),

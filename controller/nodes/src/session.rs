@@ -8,10 +8,12 @@
 //! - `service_account` decides which pods get tokens. Pure.
 //! - `call` serves one call that an agent opens.
 //! - `renew` renews a node's certificate.
+//! - `csi` serves the calls for CSI drivers and volumes.
 //! - `kubelet` serves the calls behind a node's metrics port.
 
 mod call;
 mod connection;
+mod csi;
 mod desired;
 mod dispatch;
 mod items;
@@ -31,13 +33,14 @@ use host::grpc_service;
 use identity::authorities::Authorities;
 use identity::listen::{Caller, identity_of};
 use identity::principal::Identity;
-use proto::state::v1::Key;
+use proto::state::v1::{CsiReport, Key};
 use raft::Node;
 use rpc::v1::node_server::{Node as NodeApi, NodeServer};
 use rpc::v1::{
-    AgentMessage, AudienceToken, CarryDown, CarryUp, ControllerMessage, NodeNames, PodTokenRequest,
-    PodTokenResponse, RenewRequest, RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse,
-    ServingCertificateRequest, ServingCertificateResponse,
+    AgentMessage, AudienceToken, CarryDown, CarryUp, ControllerMessage, CsiReportResponse, CsiVolumeView,
+    ExpansionReport, ExpansionReportResponse, NodeNames, PodTokenRequest, PodTokenResponse, PodVolume,
+    RenewRequest, RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
+    ServingCertificateResponse,
 };
 use state::node_view::Items;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -225,6 +228,38 @@ grpc_service!(
                 has("Ready") && !has("NetworkUnavailable")
             });
             Ok(Response::new(NodeNames { names }))
+        }
+
+        async fn report_csi(
+            &self,
+            request: Request<CsiReport>,
+        ) -> Result<Response<CsiReportResponse>, Status> {
+            let name = node_name(&request)?;
+            csi::commit_report(&self.desk, &name, request.into_inner())
+                .await
+                .map(Response::new)
+        }
+
+        async fn get_csi_volume(
+            &self,
+            request: Request<PodVolume>,
+        ) -> Result<Response<CsiVolumeView>, Status> {
+            let name = node_name(&request)?;
+            let state = read_state(&self.desk.node).await?;
+            let authority = self.authorities.issuing(state.ca_rotation());
+            csi::describe_volume(&state, &name, request.get_ref(), unix_now(), &|claims| {
+                authority.sign_token(claims)
+            })
+            .map(Response::new)
+        }
+
+        async fn report_expansion(
+            &self,
+            request: Request<ExpansionReport>,
+        ) -> Result<Response<ExpansionReportResponse>, Status> {
+            let name = node_name(&request)?;
+            csi::commit_expansion(&self.desk, &name, request.get_ref()).await?;
+            Ok(Response::new(ExpansionReportResponse {}))
         }
 
         async fn pod_token(

@@ -2,6 +2,7 @@
 
 mod check;
 mod config_rollout;
+mod csi_report;
 mod daemon_set;
 mod delete;
 mod evict;

@@ -3,12 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::mpsc as std_mpsc;
 
+use proto::state::v1::CsiReport;
 use proto::v1::{NodeSystemInfo, ObjectMeta, Pod};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rpc::v1::node_server::{Node as Api, NodeServer};
 use rpc::v1::{
-    CarryDown, CarryUp, Desired, HeartbeatReply, NodeNames, Open, PodTokenRequest, PodTokenResponse,
-    RenewRequest, RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
+    CarryDown, CarryUp, CsiReportResponse, CsiVolumeView, Desired, ExpansionReport, ExpansionReportResponse,
+    HeartbeatReply, NodeNames, Open, PodTokenRequest, PodTokenResponse, PodVolume, RenewRequest,
+    RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
     ServingCertificateResponse,
 };
 use testkit::TIMEOUT;
@@ -126,6 +128,21 @@ impl Api for MockController {
         _: Request<ReviewScrapeRequest>,
     ) -> Result<Response<ReviewScrapeResponse>, Status> {
         Err(Status::unimplemented("no metrics port"))
+    }
+
+    async fn report_csi(&self, _: Request<CsiReport>) -> Result<Response<CsiReportResponse>, Status> {
+        Err(Status::unimplemented("no CSI"))
+    }
+
+    async fn get_csi_volume(&self, _: Request<PodVolume>) -> Result<Response<CsiVolumeView>, Status> {
+        Err(Status::unimplemented("no CSI"))
+    }
+
+    async fn report_expansion(
+        &self,
+        _: Request<ExpansionReport>,
+    ) -> Result<Response<ExpansionReportResponse>, Status> {
+        Err(Status::unimplemented("no CSI"))
     }
 
     async fn ready_peers(&self, _: Request<NodeNames>) -> Result<Response<NodeNames>, Status> {

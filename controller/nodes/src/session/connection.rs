@@ -243,6 +243,7 @@ fn welcome(context: &SessionContext, state: &State, object: &NodeObject) -> Welc
         endpoints: context.node.endpoints(),
         schema_level: proto::SCHEMA_LEVEL,
         service_cidr: settings.service_cidr,
+        csi_reports: object.status.as_ref().map_or(0, |status| status.csi_reports),
     }
 }
 

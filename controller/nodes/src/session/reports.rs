@@ -92,6 +92,9 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u3
     if !Feature::AddressPools.is_in(cluster) {
         status.announcements.clear();
     }
+    // Only `ReportCsi` and the leader write these fields.
+    status.volumes_in_use.clear();
+    status.csi_reports = 0;
     status.addresses.retain(|view| view.r#type != INTERNAL_IP);
     let own = NodeAddress {
         r#type: INTERNAL_IP.to_owned(),

@@ -206,6 +206,9 @@ impl ApplyContext {
         self.state
             .keep_foreign_conditions(Kind::Node, &mut new.conditions, &old.conditions);
         keep_patched_resources(&mut new, &old);
+        // These fields have commands of their own, because a status report can arrive late.
+        new.volumes_in_use = old.volumes_in_use;
+        new.csi_reports = old.csi_reports;
         if let Some(info) = &new.node_info {
             let labels = &mut node.metadata.get_or_insert_default().labels;
             node::set_well_known_labels(labels, &update.name, info, self.state.level());

@@ -8,7 +8,7 @@ use proto::v1::Pod;
 use rpc::v1::{Desired, HeldPod, Leaving};
 use state::{PodVersions, State};
 
-use crate::session::service_account;
+use crate::session::{csi, service_account};
 
 /// The pods that an agent was sent, or listed in its Hello.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl SentPods {
                     .for_each(model::pod_spec::pod_resources::resolve_for_node);
                 let pod = state.resolve_runtime_handler(super::host_users::resolve_fallback(state, pod));
                 outdated.push((
-                    service_account::resolve_automount(state, state.resolve_volumes(pod)),
+                    service_account::resolve_automount(state, csi::resolve_claims(state, pod)),
                     leaving,
                 ));
             }
