@@ -2,6 +2,7 @@
 
 mod backup;
 pub(crate) mod backup_pauses;
+mod csi;
 mod host_users;
 mod interrupted_restore;
 mod moves;
