@@ -41,7 +41,7 @@ enum AgentCommand {
     /// Join this machine to a cluster as a node, and start the agent if its systemd service is installed
     Join(JoinArgs),
     /// Run the agent
-    Run(RunArgs),
+    Run(Box<RunArgs>),
     /// Check that this machine can run pods with the settings in agent.env; exits with 1 if it finds an error
     Doctor(DoctorArgs),
     /// Run the ingress proxy (started by the agent)
@@ -145,6 +145,17 @@ struct RunArgs {
     /// Directory in which `pods` and `containers` show the pod logs to log shippers; the systemd unit sets /var/log [default: --log-dir]
     #[arg(long, env = "BULKHEAD_KUBELET_LOG_DIR")]
     kubelet_log_dir: Option<PathBuf>,
+    /// Directory for CSI drivers and device plugins, which pods see as the hostPath /var/lib/kubelet; the systemd unit sets that path [default: `kubelet` in --data-dir]
+    #[arg(long, env = "BULKHEAD_KUBELET_DIR")]
+    kubelet_dir: Option<PathBuf>,
+    /// Directories of Container Device Interface (CDI) files, separated by commas; later ones take precedence
+    #[arg(
+        long,
+        env = "BULKHEAD_CDI_DIRS",
+        value_delimiter = ',',
+        default_value = "/etc/cdi,/var/run/cdi"
+    )]
+    cdi_dirs: Vec<PathBuf>,
     /// Parent cgroup of all pods, in every hierarchy
     #[arg(long, env = "BULKHEAD_CGROUP_PARENT", default_value = "/bulkhead", value_parser = parse_cgroup)]
     cgroup_parent: PathBuf,
@@ -349,7 +360,7 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
         }
         AgentCommand::Run(args) => {
             daemon::settings::warn_about_unknown(&Cli::command());
-            run_agent(args, log).await
+            run_agent(*args, log).await
         }
         AgentCommand::Doctor(args) => doctor(args).await,
         AgentCommand::Ingress { .. } => agent_ingress::serve().await.context("failed to serve Ingresses"),
@@ -455,12 +466,17 @@ fn run_options(args: RunArgs) -> anyhow::Result<RunOptions> {
         }
     };
     let address = args.node_address.and_then(|address| address.0);
+    let kubelet_dir = args
+        .kubelet_dir
+        .unwrap_or_else(|| args.directories.data_dir.join("kubelet"));
     let settings = Settings {
         data_dir: args.directories.data_dir,
         config_dir: args.directories.config_dir,
         run_dir: args.run_dir,
         log_dir: args.log_dir,
         kubelet_log_dir: args.kubelet_log_dir,
+        kubelet_dir: agent_plugin::KubeletDir::new(kubelet_dir),
+        cdi_dirs: args.cdi_dirs,
         cgroup_parent: args.cgroup_parent,
         runtime,
         node_address: address.unwrap_or(Ipv4Addr::UNSPECIFIED),

@@ -20,6 +20,10 @@ pub struct Settings {
     pub log_dir: PathBuf,
     /// The directory that shows the logs in the kubelet's layout. `None`: `log_dir`.
     pub kubelet_log_dir: Option<PathBuf>,
+    /// The directory for CSI drivers and device plugins.
+    pub kubelet_dir: agent_plugin::KubeletDir,
+    /// The directories of CDI files. Later ones take precedence.
+    pub cdi_dirs: Vec<PathBuf>,
     /// The parent of all pod cgroups, as an absolute path in each hierarchy.
     pub cgroup_parent: PathBuf,
     /// The path of `bulkhead-runtime`.

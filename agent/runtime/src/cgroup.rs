@@ -28,7 +28,7 @@ use std::path::{Component, Path, PathBuf};
 
 pub use delegation::delegation_owner;
 pub(crate) use delegation::host_id;
-pub(crate) use devices::validate_resources;
+pub(crate) use devices::{format_v1_rule, validate_resources};
 pub use effective_limits::{EffectiveLimits, IoThrottle, PageSize};
 pub use files::{Files, keyed};
 pub use layout::{Hierarchy, Layout};

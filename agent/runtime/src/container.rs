@@ -361,7 +361,8 @@ fn launch_with_hooks(
     };
     if let Some(root) = &mut plan.root {
         root.hooks = true;
-        if let (Rootfs::Bundle, Some(told)) = (&spec.rootfs, spec.config.root()) {
+        let has_bundle = matches!(spec.rootfs, Rootfs::Bundle) || spec.config.hooks().is_some();
+        if let Some(told) = spec.config.root().as_ref().filter(|_| has_bundle) {
             // Hooks in the container's mount namespace expect the root at the configured path, and their own executables at the
             // host paths.
             let bundle = options.bundle.unwrap_or(Path::new("."));

@@ -4,6 +4,7 @@
 //! specification.
 
 mod compare;
+mod devices;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -16,6 +17,7 @@ use std::path::{Path, PathBuf};
 use sys::path::Resolve;
 
 pub use compare::{LayerComparison, compare};
+pub use devices::compare_devices;
 
 use crate::apparmor;
 use crate::cgroup::{Cgroup, CgroupError, EffectiveLimits};

@@ -22,6 +22,7 @@ pub mod container;
 pub mod container_id;
 pub mod defaults;
 pub mod exec;
+pub mod hook_process;
 pub mod inspect;
 pub mod limits;
 pub mod monitor;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use agent_devices::DeviceManager;
 use proto::Timestamp;
 use rpc::v1::{ContainerIsolation, InspectResponse, IsolationRow};
 use runtime::cgroup::Cgroup;
@@ -9,6 +10,7 @@ use runtime::inspect::{self, InspectError, LayerComparison};
 
 use super::actor::{Actor, WAIT_MS_MAX};
 use super::context::NodeContext;
+use super::oci::container::allocated_devices;
 use super::oci::{apparmor, rlimits, selinux};
 use super::state::view::{BandwidthLimits, IsolationVerdict, RunningContainer, View};
 use crate::network::{Bandwidth, NetworkError};
@@ -80,6 +82,7 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
         return Err(IsolationError::NothingRuns);
     };
     let of_network = network_rows(node, limited).await?;
+    let devices = Arc::clone(&node.devices);
     let read = tokio::task::spawn_blocking(move || {
         let mut containers = Vec::new();
         for container in running {
@@ -97,6 +100,7 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
             let mut rows: Vec<IsolationRow> = rows
                 .into_iter()
                 .map(to_isolation_row)
+                .chain(allocation_rows(&devices, &container))
                 .chain(of_network.clone())
                 .collect();
             if sandbox.as_ref().is_some_and(|sandbox| sandbox.users.is_some()) {
@@ -159,7 +163,29 @@ fn inspect_container(
         .unwrap_or_default();
     let cgroup = Cgroup::open(layout, &path)?;
     let observed = inspect::observe(container.pid, &cgroup, &container.spec)?;
-    Ok(inspect::compare(&container.spec, sandbox, &observed))
+    let mut rows = inspect::compare(&container.spec, sandbox, &observed);
+    rows.extend(inspect::compare_devices(container.pid, &cgroup, &container.spec)?);
+    Ok(rows)
+}
+
+/// One row for each resource of a device plugin, with the devices' ids and health. An unhealthy device does not weaken the isolation.
+fn allocation_rows(devices: &DeviceManager, container: &RunningContainer) -> Vec<IsolationRow> {
+    let rows = allocated_devices(&container.spec.config)
+        .into_iter()
+        .map(|(resource, ids)| {
+            let health = ids.iter().map(|id| match devices.is_healthy(&resource, id) {
+                Some(true) => "healthy",
+                Some(false) => "unhealthy",
+                None => "unknown (no plugin)",
+            });
+            IsolationRow {
+                observed: Vec::from_iter(health).join(","),
+                expected: ids.join(","),
+                layer: resource,
+                isolated: true,
+            }
+        });
+    rows.collect()
 }
 
 /// Adds a note to each row that counts as isolated only because the node lacks the feature.

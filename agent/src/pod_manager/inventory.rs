@@ -116,6 +116,8 @@ mod tests {
             run_dir: top.path().join("run"),
             log_dir: top.path().join("log"),
             kubelet_log_dir: None,
+            kubelet_dir: agent_plugin::KubeletDir::new(top.path().join("kubelet")),
+            cdi_dirs: Vec::new(),
             cgroup_parent: "/bulkhead".into(),
             runtime: "bulkhead-runtime".into(),
             node_address: std::net::Ipv4Addr::LOCALHOST,

@@ -32,6 +32,8 @@ fn settings(top: &Path) -> Settings {
         run_dir: top.join("run"),
         log_dir: top.join("log"),
         kubelet_log_dir: None,
+        kubelet_dir: agent_plugin::KubeletDir::new(top.join("kubelet")),
+        cdi_dirs: Vec::new(),
         cgroup_parent: format!("/bulkhead-test-light-{}", std::process::id()).into(),
         runtime: "/bin/false".into(),
         node_address: std::net::Ipv4Addr::LOCALHOST,
@@ -69,6 +71,7 @@ impl StubNode {
         let (_network, network) = watch::channel(None);
         let (lease, leased) = watch::channel(0);
         let node = NodeContext {
+            devices: crate::devices::open(&settings),
             name: "n1".to_owned(),
             layout: Layout::V2 {
                 mount: top.path().join("cgroup"),
@@ -85,6 +88,8 @@ impl StubNode {
             lease: leased,
             settled: watch::channel(0).1,
             items: watch::channel(Arc::default()).1,
+            csi_link: Default::default(),
+            csi: crate::csi::disconnected_manager(&settings),
             token_client: TokenClient::new(watch::channel(Identity::default()).1).0,
             allocations: Default::default(),
             spares: Default::default(),

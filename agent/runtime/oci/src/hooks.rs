@@ -9,22 +9,22 @@
 //! | `poststop` | after deletion | the runtime's | the host |
 
 use std::ffi::CString;
-use std::fs::{self, File};
-use std::io::{self, Read, Seek, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use base::error_chain;
 use nix::sys::signal::Signal;
 use oci_spec::runtime::{Hook, Process, Spec};
-use sys::process::{self, CStrings, CloneArgs};
-use sys::{cred, fd};
+use sys::{fd, process};
 
 use super::state::{ContainerRecord, Status};
 use super::{Log, OciError, invalid};
 use runtime::container::{Options, StartError, Stdio};
 use runtime::exec::{self, ExecTarget};
+use runtime::hook_process::{ContainerNamespaces, arguments, namespaced_pid, output_tail, spawn, state_file};
 
 /// A lifecycle point at which hooks run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,9 +201,9 @@ fn run_hook(
                 user,
                 root: root.transpose().map_err(io::Error::from).map_err(step("run"))?,
             };
-            spawn(hook, Some(inside), &input, &output).map_err(step("run"))?
+            spawn(hook, Some(inside), None, &input, &output).map_err(step("run"))?
         }
-        _ => spawn(hook, None, &input, &output).map_err(step("run"))?,
+        _ => spawn(hook, None, None, &input, &output).map_err(step("run"))?,
     };
     let timeout = hook
         .timeout()
@@ -248,157 +248,6 @@ fn format_exit_code(code: i32) -> String {
         Ok(signal) => format!("{code} ({signal})"),
         Err(_) => code.to_string(),
     }
-}
-
-/// Returns a process's PID in its own PID namespace: the last value of `NSpid` (proc_pid_status(5)).
-fn namespaced_pid(pid: i32) -> io::Result<i32> {
-    let text = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    text.lines()
-        .find_map(|line| {
-            line.strip_prefix("NSpid:")?
-                .split_whitespace()
-                .last()?
-                .parse()
-                .ok()
-        })
-        .ok_or_else(|| io::ErrorKind::InvalidData.into())
-}
-
-/// Stores the state in a memfd, so that a hook that does not read it cannot block the runtime, regardless of its size.
-fn state_file(state: &[u8]) -> io::Result<File> {
-    let mut file: File = fd::memfd(c"state")?.into();
-    file.write_all(state)?;
-    file.rewind()?;
-    Ok(file)
-}
-
-/// Maximum hook output to include in an error message.
-const OUTPUT_BYTES_MAX: u64 = 4096;
-
-fn output_tail(mut output: File) -> io::Result<String> {
-    let length = output.seek(io::SeekFrom::End(0))?;
-    output.seek(io::SeekFrom::Start(length.saturating_sub(OUTPUT_BYTES_MAX)))?;
-    let mut bytes = Vec::new();
-    output.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes)?;
-    let text = String::from_utf8_lossy(&bytes);
-    let text = text.trim();
-    Ok(if text.is_empty() {
-        String::new()
-    } else {
-        format!(": {text}")
-    })
-}
-
-fn c_strings(list: &[String]) -> io::Result<Vec<CString>> {
-    list.iter()
-        .map(|one| CString::new(one.as_str()).map_err(io::Error::from))
-        .collect()
-}
-
-/// Returns a hook's arguments. Defaults to its path, because execv(3) expects at least one.
-fn arguments(hook: &Hook) -> Vec<String> {
-    match hook.args().as_deref() {
-        Some(list) if !list.is_empty() => list.to_vec(),
-        _ => vec![hook.path().display().to_string()],
-    }
-}
-
-/// The context of a hook that runs in the container's namespaces.
-struct ContainerNamespaces<'a> {
-    target: BorrowedFd<'a>,
-    clone_flags: i32,
-    user: bool,
-    /// The working directory. As in runc, it is the container's root, which is not yet entered.
-    root: Option<CString>,
-}
-
-/// Spawns a hook with the runtime's privileges and, if configured, exactly the hook's environment. It runs in the runtime's
-/// namespaces, or in those of `inside`.
-fn spawn(
-    hook: &Hook,
-    inside: Option<ContainerNamespaces<'_>>,
-    input: &File,
-    output: &File,
-) -> io::Result<OwnedFd> {
-    let path = CString::new(hook.path().as_os_str().as_bytes())?;
-    let arguments = CStrings::new(c_strings(&arguments(hook))?);
-    // As in runc and crun, inherit the environment if `env` is absent. An empty list means an empty environment.
-    let environment = match hook.env() {
-        Some(environment) => c_strings(environment)?,
-        None => std::env::vars_os()
-            .map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()))
-            .collect::<Result<_, _>>()?,
-    };
-    let environment = CStrings::new(environment);
-    let args = CloneArgs {
-        flags: 0,
-        exit_signal: nix::libc::SIGCHLD,
-        cgroup: None,
-    };
-    let become_hook = || -> io::Result<()> {
-        process::reset_signals()?;
-        fd::dup_onto(input.as_fd(), 0)?;
-        fd::dup_onto(output.as_fd(), 1)?;
-        fd::dup_onto(output.as_fd(), 2)?;
-        fd::cloexec_from(3)?;
-        Err(process::execve(&path, &arguments, &environment))
-    };
-    let fail = |result: io::Result<()>| {
-        if let Err(error) = result {
-            write_errno(output, &error);
-        }
-        EXIT_CANNOT_RUN
-    };
-    let body = || {
-        let Some(ContainerNamespaces {
-            target,
-            clone_flags: kinds,
-            user,
-            root,
-        }) = &inside
-        else {
-            return fail(become_hook());
-        };
-        // Joining a PID namespace affects only the children of a process. This process therefore spawns the hook as its own child, which is
-        // killed if this process dies.
-        let enter = || -> io::Result<i32> {
-            if *kinds != 0 {
-                process::setns(*target, *kinds)?;
-            }
-            if let Some(root) = root {
-                sys::path::chdir(root)?;
-            }
-            if *user {
-                cred::setgroups(&[])?;
-                cred::setgid(0)?;
-                cred::setuid(0)?;
-            }
-            process::spawn(args, || {
-                fail(process::set_parent_death_signal(super::SIGKILL).and_then(|()| become_hook()))
-            })
-        };
-        match enter().and_then(process::wait_pid) {
-            Ok(ended) => ended.code(),
-            Err(error) => fail(Err(error)),
-        }
-    };
-    let pid = process::spawn(args, body)?;
-    // The process is an unreaped child, so its PID cannot have been reused.
-    process::pidfd_open(pid)
-}
-
-/// The shell's exit code for a program that cannot be run.
-const EXIT_CANNOT_RUN: i32 = 127;
-
-/// Writes an errno to the hook's output. Does not allocate, because the caller may be a child before exec.
-fn write_errno(output: &File, error: &io::Error) {
-    let mut text = *b"cannot be run: error 000";
-    let number = error.raw_os_error().unwrap_or(0).unsigned_abs();
-    for (place, divisor) in [(21, 100), (22, 10), (23, 1)] {
-        text[place] = b'0' + (number / divisor % 10) as u8;
-    }
-    // A failure here cannot be reported anywhere.
-    drop(fd::write(output.as_fd(), &text));
 }
 
 enum SpawnError {

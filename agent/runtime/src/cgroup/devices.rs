@@ -50,7 +50,7 @@ pub(crate) fn validate_resources(resources: &LinuxResources) -> Result<(), Cgrou
 }
 
 /// Formats a rule for the v1 files `devices.allow` and `devices.deny`.
-pub(super) fn format_v1_rule(rule: &LinuxDeviceCgroup) -> String {
+pub(crate) fn format_v1_rule(rule: &LinuxDeviceCgroup) -> String {
     let kind = match rule.typ() {
         Some(LinuxDeviceType::B) => "b",
         Some(LinuxDeviceType::C | LinuxDeviceType::U) => "c",

@@ -127,7 +127,11 @@ pub(super) fn create_device(
     };
     let mut dir = open(below, c".")?;
     for name in parents {
-        ignore_already_exists(path::mkdir(dir.as_fd(), name, 0o755))?;
+        // A hook in the container's user namespace may add symlinks to a new directory, such as /dev/dri.
+        let created = path::mkdir(dir.as_fd(), name, 0o755);
+        ignore_already_exists(
+            created.and_then(|()| path::chown(dir.as_fd(), name, context.root_uid, context.root_gid)),
+        )?;
         dir = open(dir.as_fd(), name)?;
     }
     let kind = match device.typ() {

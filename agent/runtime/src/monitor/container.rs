@@ -1,5 +1,6 @@
 //! A container that the monitor owns: its streams, log and exit status.
 
+mod create_hooks;
 mod start;
 
 use std::borrow::Cow;

@@ -16,13 +16,15 @@ use crate::spec::ContainerSpec;
 /// Maximum frame size in both directions. A larger frame closes the connection.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Version of this protocol; a monitor outlives upgrades of its agent.
-pub const VERSION: u32 = EVIDENCE_MIN_VERSION;
+pub const VERSION: u32 = OCI_HOOKS_MIN_VERSION;
 /// The first version that supports `Request::Hook`. Older monitors close the connection on that request.
 pub const HOOKS_MIN_VERSION: u32 = 2;
 /// The first version that supports `Request::Hold`.
 pub const HOLD_MIN_VERSION: u32 = 3;
 /// The first version that supports `Request::Evidence`.
 pub const EVIDENCE_MIN_VERSION: u32 = 4;
+/// The first version that runs the hooks of a container's OCI configuration. Older monitors ignore them.
+pub const OCI_HOOKS_MIN_VERSION: u32 = 5;
 
 /// A request from an agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

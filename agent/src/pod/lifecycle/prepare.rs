@@ -5,13 +5,15 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use agent_devices::Allocation;
 use base::error_chain;
 use proto::v1::{Container, Pod};
+use runtime::monitor::protocol::OCI_HOOKS_MIN_VERSION;
 use runtime::spec::ContainerSpec;
 
 use super::execute::blocking;
 use super::hold::HeldContainer;
-use crate::pod::actor::{Actor, StepError};
+use crate::pod::actor::{Actor, Monitor, StepError};
 use crate::pod::image::{self, ImageState};
 use crate::pod::oci::container::{BuildError, BuiltRun, RunBuilder};
 use crate::pod::oci::hostname_dns;
@@ -101,13 +103,29 @@ impl Actor {
             return unmade("CreateContainerConfigError", message);
         }
         let pod = self.pod()?;
+        if let Err(message) = self.verify_csi_volumes(container).await {
+            return unmade("CreateContainerError", message);
+        }
         for (name, driver) in volume::drivers(&pod) {
             if let Err(error) = driver.publish(&self.paths).await {
                 let error = PrepareError::new(name, error);
                 return unmade("CreateContainerError", error_chain(&error));
             }
         }
-        match self.build(container, image, lowers, number).await? {
+        let devices = match crate::devices::build_request(&self.uid, &pod, container) {
+            Some(request) => match self.node.devices.allocate(request).await {
+                Ok(devices) => devices,
+                Err(error) => return unmade("CreateContainerError", error_chain(&error)),
+            },
+            None => Allocation::default(),
+        };
+        let ignores_hooks =
+            matches!(&self.monitor, Monitor::Up { state, .. } if state.version < OCI_HOOKS_MIN_VERSION);
+        match self.build(container, image, lowers, devices, number).await? {
+            Ok(made) if ignores_hooks && made.stored_spec.config.hooks().is_some() => {
+                let message = "the pod's monitor is too old to run CDI hooks; recreate the pod";
+                unmade("CreateContainerError", message.to_owned())
+            }
             Ok(made) => Ok(Ok(made)),
             Err(error) => unmade(error.reason(), error_chain(&error)),
         }
@@ -163,6 +181,7 @@ impl Actor {
         container: &Container,
         image: &Arc<Image>,
         lowers: Vec<PathBuf>,
+        devices: Allocation,
         number: u32,
     ) -> Result<Result<StartableRun, BuildError>, StepError> {
         let pod = self.pod()?;
@@ -191,6 +210,7 @@ impl Actor {
                 paths: &paths,
                 target,
                 default_profile,
+                devices,
             };
             let built = build.build()?;
             Ok(StartableRun {

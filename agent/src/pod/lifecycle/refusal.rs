@@ -1,7 +1,7 @@
 //! Decides which desired pods this agent refuses to run. The agent reports the reason, stops their containers, and continues with the
 //! other pods. Pure.
 
-use model::kinds::runtime_class::SUPPORTED_HANDLERS;
+use model::kinds::runtime_class::{RESOLVED_NVIDIA, SUPPORTED_HANDLERS};
 use proto::v1::Pod;
 use runtime::monitor::CONTAINERS_MAX;
 
@@ -26,7 +26,7 @@ pub(crate) fn check(pod: &Pod) -> Option<Refusal> {
         });
     };
     // The controller removes the name of a class that selects this node's runtime.
-    if !spec.runtime_class_name.is_empty() {
+    if !spec.runtime_class_name.is_empty() && spec.runtime_class_name != RESOLVED_NVIDIA {
         return Some(Refusal {
             reason: "UnsupportedRuntimeHandler",
             message: format!(

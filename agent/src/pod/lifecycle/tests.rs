@@ -74,6 +74,8 @@ impl TestNode {
             run_dir: temp.path().join("run"),
             log_dir: temp.path().join("log"),
             kubelet_log_dir: None,
+            kubelet_dir: agent_plugin::KubeletDir::new(temp.path().join("kubelet")),
+            cdi_dirs: Vec::new(),
             cgroup_parent: top.clone(),
             runtime,
             node_address: std::net::Ipv4Addr::new(192, 0, 2, 1),
@@ -112,6 +114,7 @@ impl TestNode {
         let (network_sender, network) = watch::channel(Some(network));
         let (lease_sender, lease) = watch::channel(0);
         let node = NodeContext {
+            devices: crate::devices::open(&settings),
             name: "n1".into(),
             layout: runtime::cgroup::Layout::detect().unwrap(),
             idmapped_mounts: true,
@@ -126,6 +129,8 @@ impl TestNode {
             lease,
             settled: watch::channel(0).1,
             items: watch::channel(Arc::default()).1,
+            csi_link: Default::default(),
+            csi: crate::csi::disconnected_manager(&settings),
             token_client: TokenClient::new(watch::channel(Identity::default()).1).0,
             allocations: Default::default(),
             spares: Default::default(),

@@ -1,5 +1,6 @@
 //! Builds the runtime's specification for one run of a container.
 
+mod devices;
 mod file_system;
 mod node_facts;
 
@@ -18,6 +19,7 @@ use runtime::spec::{
 };
 use runtime::{capability, defaults, signal};
 
+pub(crate) use self::devices::allocated_devices;
 use self::file_system::{create_overlay_dirs, create_working_dir, merge_mounts, shared_files};
 use self::node_facts::{memory_bytes, node_devices, own_oom_score_adj, own_open_files_limit};
 use super::apparmor::ProfileInputs;
@@ -63,6 +65,8 @@ pub(crate) enum BuildError {
     Volume(#[from] VolumeError),
     #[error(transparent)]
     File(#[from] FileError),
+    #[error(transparent)]
+    Device(#[from] agent_devices::DeviceError),
     #[error("failed to write the container's specification")]
     Json(#[from] serde_json::Error),
 }
@@ -72,7 +76,7 @@ impl BuildError {
     pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::Env(_) | Self::Security(_) | Self::Volume(_) => "CreateContainerConfigError",
-            Self::Resources(_) | Self::File(_) | Self::Json(_) => "CreateContainerError",
+            Self::Resources(_) | Self::File(_) | Self::Device(_) | Self::Json(_) => "CreateContainerError",
         }
     }
 }
@@ -98,6 +102,7 @@ pub(crate) struct RunBuilder<'a> {
     pub(crate) target: Option<i32>,
     /// Whether the node has the default AppArmor profile.
     pub(crate) default_profile: Result<(), ProfileError>,
+    pub(crate) devices: agent_devices::Allocation,
 }
 
 /// A run ready to be started.
@@ -176,6 +181,7 @@ impl RunBuilder<'_> {
         let volumes = PodVolumes::new(self.pod, pod_spec, self.configs, self.paths, &owner, &self.slot);
         let settled = sub_paths::expand_sub_paths(self.container, &sources)?;
         let (volume_mounts, held) = volumes.mounts(&settled)?;
+        let mut devices = self.resolve_devices(&volumes, &environment)?;
 
         let (upper, work) = create_overlay_dirs(&self.paths.run(&id), &own)?;
         let message = self.paths.termination(&id);
@@ -184,6 +190,7 @@ impl RunBuilder<'_> {
         fs::create_dir_all(&logs).map_err(files::file_error("create", &logs))?;
 
         let mut mounts = shared_files(self.paths, self.container, &message);
+        mounts.append(&mut devices.mounts);
         mounts.extend(volume_mounts);
         let cwd = self.working_dir();
         if let Some(cwd) = &cwd
@@ -211,6 +218,7 @@ impl RunBuilder<'_> {
         )));
         config.set_annotations(Some(self.annotations(&config, &volumes, reporting)));
         apparmor.apply(&mut config);
+        self.add_devices(devices, &mut config)?;
         let stop_signal = self.stop_signal();
         let spec = ContainerSpec {
             id: id.clone(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use model::kinds::runtime_class::is_supported;
+use model::kinds::runtime_class::{NVIDIA_HANDLER, RESOLVED_NVIDIA, is_supported};
 use model::{Kind, quantity};
 use proto::v1::{Pod, PodSpec, Quantity, RuntimeClass, Scheduling};
 
@@ -67,7 +67,7 @@ impl State {
     }
 
     /// Prepares a pod for its node, which refuses to run a pod that still has a `runtimeClassName`. The name is removed if the class has a
-    /// supported handler, or if the class was deleted after the node accepted the pod.
+    /// supported handler, or if the class was deleted after the node accepted the pod. The handler `nvidia` has a reserved name.
     pub fn resolve_runtime_handler(&self, mut pod: Pod) -> Pod {
         let Some(spec) = pod
             .spec
@@ -80,7 +80,9 @@ impl State {
         // The status of a refused pod lists no containers.
         let was_accepted = status.is_some_and(|status| !status.container_statuses.is_empty());
         let class = self.runtime_class(&spec.runtime_class_name);
-        if class.map_or(was_accepted, is_supported) {
+        if class.is_some_and(|class| class.handler == NVIDIA_HANDLER) {
+            RESOLVED_NVIDIA.clone_into(&mut spec.runtime_class_name);
+        } else if class.map_or(was_accepted, is_supported) {
             spec.runtime_class_name.clear();
         }
         pod

@@ -1,6 +1,6 @@
 //! Warnings about RuntimeClasses whose handler Bulkhead lacks or replaces, and about the pods that name a class.
 
-use model::kinds::runtime_class::{SUPPORTED_HANDLERS, is_supported};
+use model::kinds::runtime_class::{NVIDIA_HANDLER, SUPPORTED_HANDLERS, is_supported};
 use model::object;
 use proto::v1::{Object, PodSpec, RuntimeClass};
 
@@ -13,6 +13,10 @@ pub(super) fn class_warning(applied: &Object) -> Option<FieldWarning> {
     let (handler, own) = (&class.handler, SUPPORTED_HANDLERS[0]);
     let message = match is_supported(class) {
         true if handler == own => return None,
+        true if handler == NVIDIA_HANDLER => {
+            "pods of this class get GPUs through CDI: run `nvidia-ctk cdi generate` on each GPU node"
+                .to_owned()
+        }
         true => format!("pods of this class run under Bulkhead's runtime instead of {handler}"),
         false => format!("no node has the runtime handler {handler}, so pods of this class do not start"),
     };

@@ -7,7 +7,11 @@ use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, 
 use crate::validate::{Errors, container, taint, validate_labels};
 
 /// The handlers that select Bulkhead's runtime. `runc` and `crun` isolate containers with the same kernel features, and no others.
-pub const SUPPORTED_HANDLERS: [&str; 3] = ["bulkhead", "runc", "crun"];
+pub const SUPPORTED_HANDLERS: [&str; 4] = ["bulkhead", "runc", "crun", NVIDIA_HANDLER];
+/// NVIDIA's runtime is runc with GPUs, which Bulkhead adds through CDI.
+pub const NVIDIA_HANDLER: &str = "nvidia";
+/// The `runtimeClassName` that a node receives for that handler. No class can have this name, and an agent without CDI refuses the pod.
+pub const RESOLVED_NVIDIA: &str = "handler:nvidia";
 
 /// Whether nodes can run the pods of a class.
 pub fn is_supported(class: &RuntimeClass) -> bool {

@@ -7,6 +7,7 @@ use std::os::fd::AsFd;
 use jiff::Timestamp;
 use nix::libc;
 
+use super::create_hooks::{self, HookError};
 use super::{
     ExecSettings, ManagedContainer, NEEDS_COPY, Phase, REMOVE_TIMEOUT, kill_and_reap, start_options,
 };
@@ -34,6 +35,8 @@ pub(in crate::monitor) enum ContainerStartError {
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
     Start(#[from] StartError),
+    #[error(transparent)]
+    Hook(HookError),
 }
 
 impl ContainerStartError {
@@ -64,6 +67,28 @@ fn stream_error(action: &'static str) -> impl FnOnce(io::Error) -> ContainerStar
     move |source| ContainerStartError::Streams { action, source }
 }
 
+/// Starts the container's process. Its hooks run after the release, so they see the pod's network.
+fn launch(
+    spec: &ContainerSpec,
+    sandbox: &Sandbox,
+    cgroup: &Cgroup,
+    stdio: Stdio,
+    options: &Options<'_>,
+    mut released: Option<&mut HookCallback<'_>>,
+) -> Result<RunningProcess, ContainerStartError> {
+    let pauses = released.is_some() || spec.config.hooks().is_some();
+    let mut failure = None;
+    let mut before_pivot = |pid| -> Result<(), Box<dyn std::error::Error>> {
+        if let Some(released) = &mut released {
+            released(pid)?;
+        }
+        create_hooks::run(spec, cgroup, pid).map_err(|error| failure.insert(error).to_string().into())
+    };
+    let callback = pauses.then_some(&mut before_pivot as &mut HookCallback<'_>);
+    let started = container::start_with_hooks(spec, Some(sandbox), cgroup, stdio, options, callback);
+    started.map_err(|error| failure.map_or(error.into(), ContainerStartError::Hook))
+}
+
 impl ManagedContainer {
     /// Starts the container. If `released` is set, the program runs only after that callback returns.
     pub(in crate::monitor) fn start(
@@ -91,7 +116,7 @@ impl ManagedContainer {
         match Self::start_in_cgroup(spec, sandbox, watch, cgroup.clone(), log, released) {
             Ok(owned) => Ok(owned),
             Err(error) => {
-                if let Err(also) = cgroup.remove(REMOVE_TIMEOUT) {
+                if let Err(also) = cgroup.kill_and_remove(REMOVE_TIMEOUT) {
                     eprintln!("failed to remove the cgroup of a container that did not start: {also}");
                 }
                 Err(error)
@@ -127,8 +152,7 @@ impl ManagedContainer {
             seccomp_reporting: evidence.reporting(),
             ..start_options()
         };
-        let start =
-            |stdio| container::start_with_hooks(&spec, Some(sandbox), &cgroup, stdio, &options, released);
+        let start = |stdio| launch(&spec, sandbox, &cgroup, stdio, &options, released);
         let (running, ends) = if terminal {
             start_with_terminal(&spec, start)?
         } else {
@@ -220,7 +244,7 @@ fn serialize_exec_settings(spec: &ContainerSpec) -> Result<Vec<u8>, ContainerSta
 /// Calls `start` with a socket, through which the container sends the master of its terminal.
 fn start_with_terminal(
     spec: &ContainerSpec,
-    start: impl FnOnce(Stdio) -> Result<RunningProcess, StartError>,
+    start: impl FnOnce(Stdio) -> Result<RunningProcess, ContainerStartError>,
 ) -> Result<(RunningProcess, MonitorStreams), ContainerStartError> {
     let (ours, theirs) = sys::socket::seqpacket_pair().map_err(stream_error("create a socket pair"))?;
     let stdio = Stdio::Terminal {

@@ -22,6 +22,8 @@ impl Fixture {
             run_dir: temp.path().join("run"),
             log_dir: temp.path().join("log"),
             kubelet_log_dir: None,
+            kubelet_dir: agent_plugin::KubeletDir::new(temp.path().join("kubelet")),
+            cdi_dirs: Vec::new(),
             cgroup_parent: "/bulkhead".into(),
             runtime: "/bin/false".into(),
             node_address: std::net::Ipv4Addr::new(192, 0, 2, 1),
@@ -71,6 +73,7 @@ impl Fixture {
         RunBuilder {
             target: None,
             default_profile: Ok(()),
+            devices: Default::default(),
             settings: &self.settings,
             node_name: "n1",
             domain: "cluster.local",

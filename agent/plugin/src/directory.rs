@@ -1,0 +1,40 @@
+//! The location of the kubelet directory.
+
+use std::path::{Path, PathBuf};
+
+/// The directory that a node shares with its plugins. Manifests hard-code [`Self::STANDARD`], but nodes on one machine each need their
+/// own directory, so the agent translates the paths that it exchanges with pods.
+#[derive(Clone, Debug)]
+pub struct KubeletDir(PathBuf);
+
+impl KubeletDir {
+    /// The path by which manifests and plugins refer to the directory.
+    pub const STANDARD: &str = "/var/lib/kubelet";
+
+    /// Uses `path` as the directory, without creating it.
+    pub fn new(path: PathBuf) -> Self {
+        Self(path)
+    }
+
+    /// Returns the directory's real path.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Translates a path from a manifest or a plugin to the real path. A path outside the directory is unchanged.
+    pub fn to_host(&self, path: impl AsRef<Path>) -> PathBuf {
+        replace_prefix(path.as_ref(), Path::new(Self::STANDARD), &self.0)
+    }
+
+    /// Translates a real path to the path that a plugin expects. A path outside the directory is unchanged.
+    pub fn to_plugin(&self, path: impl AsRef<Path>) -> PathBuf {
+        replace_prefix(path.as_ref(), &self.0, Path::new(Self::STANDARD))
+    }
+}
+
+fn replace_prefix(path: &Path, old: &Path, new: &Path) -> PathBuf {
+    match path.strip_prefix(old) {
+        Ok(rest) => new.components().chain(rest.components()).collect(),
+        Err(_) => path.to_owned(),
+    }
+}
