@@ -28,9 +28,9 @@ pub(super) async fn down(layout: &Layout, config: &Path, out: &mut Output) -> Re
     let mut record_failure =
         |result: Result<(), CtlError>| problems.extend(result.err().map(|error| error.to_string()));
     record_failure(release_uid_ranges(layout));
-    for directory in [&layout.data, &layout.log] {
-        record_failure(remove_tree(directory));
-    }
+    // A remaining mount may be a CSI volume, whose data must not be deleted.
+    record_failure(remove_mounts(layout).and_then(|()| remove_tree(&layout.data)));
+    record_failure(remove_tree(&layout.log));
     record_failure(remove_cluster_context(layout, config));
     if problems.is_empty() {
         out.note(format_args!("cluster {} removed", layout.name));
