@@ -21,6 +21,7 @@ use crate::auth::token_client::{self, TokenClient, TokenRequest};
 use crate::host::files::{FileError, create_missing_dirs};
 
 use crate::auth::controller_link::ControllerLink;
+use crate::auth::csi_link::CsiLink;
 use crate::auth::identity::IdentityError;
 use crate::auth::renew;
 use crate::calls::CallHandler;
@@ -73,6 +74,9 @@ pub enum RunError {
     /// The image store cannot be opened.
     #[error("failed to open the image store")]
     Images(#[from] ImageError),
+    /// Without its records, the node could report a mounted volume as unused.
+    #[error("failed to recover the node's CSI volumes")]
+    Csi(#[from] agent_csi::CsiError),
     /// The cgroup hierarchies cannot be found.
     #[error("failed to find the machine's cgroups")]
     Cgroup(#[from] runtime::cgroup::CgroupError),
@@ -253,6 +257,8 @@ async fn restore_node(
     let (network_sender, network) = watch::channel(opened);
     let statuses = describe_node(&name, settings, &stores.layout, stores.idmapped_mounts);
     let (accounts, token_requests) = TokenClient::new(link.watch_identity());
+    let (events, csi_link) = (Events::new(&name), CsiLink::new(link.clone()));
+    let csi = crate::csi::recover_manager(&name, settings, csi_link.clone(), events.clone())?;
     let node = Arc::new(NodeContext {
         name: name.clone(),
         layout: stores.layout,
@@ -263,13 +269,16 @@ async fn restore_node(
             dir: settings.registries_dir(),
         },
         ledger: Arc::new(ledger),
-        events: Events::new(&name),
+        events,
         cluster: cluster.clone(),
         lease,
         settled,
         items: objects.subscribe(),
         token_client: accounts,
+        csi_link,
+        csi,
         allocations: Allocations::default(),
+        devices: crate::devices::open(settings),
         spares: Default::default(),
         quota_support: Default::default(),
         network,
@@ -404,6 +413,9 @@ async fn serve(
         () = restored.reconcile_network => {}
         () = subsystems::run(shared.clone(), objects.subscribe(), reached_sender) => {}
         () = token_client::forward_requests(link.clone(), restored.token_requests) => {}
+        () = node.csi_link.run() => {}
+        () = node.csi.run() => {}
+        () = node.devices.clone().serve() => {}
         () = renew::run(link.clone()) => {}
         () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}
         () = spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout) => {}

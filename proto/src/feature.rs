@@ -200,4 +200,10 @@ features! {
     HostUsersFallback = 21,
     /// From this level on, the node lease can change, and an agent reads its duration from each heartbeat reply.
     LeaseChanges = 21,
+    /// The level of the kinds that are only stored: those of Dynamic Resource Allocation and flow control, ServiceCIDR and IPAddress.
+    InactiveKinds = 21,
+    /// From this level on, a bound PersistentVolumeClaim has the annotation `pv.kubernetes.io/bind-completed`.
+    BindCompleted = 21,
+    /// From this level on, the `out-of-service` taint removes the pods of a lost node.
+    OutOfServiceTaint = 21,
 }

@@ -82,6 +82,7 @@
   - {path: '^\.causes\[spec\]\.reason$', bulkhead: '"message":"Required value"'}
   - {path: '^\.causes$', bulkhead: '"field":"[^"]*(containers\[0\]\.name|\.value|clusterIP|binaryData\[a\]|\.type)"'}
   - {path: '^\.causes$', kubernetes: 'spec\.persistentvolumesource'}
+  - {path: '^\.causes$', request: /resourceclaim, both: 'FieldValueForbidden.*"field":"[^"]*(adminAccess|spec\.metadata)'}
   - {path: '^\.causes$', kubernetes: '"field":"(spec\.attachedRequired|volumeMode)"'}
 - manual: one mistake can produce more or fewer entries in `details.causes`
   cases:
@@ -204,3 +205,10 @@
 - manual: The first server-side apply to an Event without a `source` gives it a new `resourceVersion`
   cases:
   - {path: '^\.hasNewVersion$', request: '"APPLY \S*/events/', except: '"(deprecatedS|s)ource"', bulkhead: '^true$'}
+
+# Kinds without effect
+- manual: There are no default objects, and no `Dangling` condition
+  cases:
+  - {path: '\.cells\.MissingPL$', bulkhead: '^"\?"$'}
+  - {path: '\.status\.conditions(\[Dangling\])?$', request: /flowschemas, bulkhead: '^absent$', kubernetes: Dangling}
+  - {path: '\.managedFields\.\(api-priority-and-fairness-config-consumer', bulkhead: '^absent$'}

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 use super::allocation::Allocations;
 use super::spare::SpareSlot;
+use crate::auth::csi_link::CsiLink;
 use crate::auth::token_client::TokenClient;
 use crate::cluster::ClusterSettings;
 use crate::events::Events;
@@ -49,8 +50,14 @@ pub struct NodeContext {
     pub(crate) items: watch::Receiver<Arc<ClusterItems>>,
     /// The handle through which pods request ServiceAccount tokens.
     pub(crate) token_client: TokenClient,
+    /// The calls to the controllers for CSI drivers and volumes.
+    pub(crate) csi_link: CsiLink,
+    /// The CSI drivers, and the volumes that they have published.
+    pub(crate) csi: agent_csi::VolumeManager,
     /// The CPU and memory that are allocated to each pod.
     pub(crate) allocations: Allocations,
+    /// The device plugins and their devices.
+    pub(crate) devices: Arc<agent_devices::DeviceManager>,
     /// The spare: a monitor that waits for the next pod.
     pub(crate) spares: SpareSlot,
     /// Whether the disk that holds the pods' ephemeral storage enforces quotas.

@@ -13,13 +13,16 @@ mod cluster_role_binding;
 mod config_map;
 pub mod controller_revision;
 pub mod cron_job;
+mod csi;
 mod custom_object;
 mod custom_resource_definition;
 pub mod daemon_set;
 mod deployment;
+pub mod dynamic_resources;
 pub mod endpoint_slice;
 mod endpoints;
 pub mod event;
+mod flow_control;
 pub mod horizontal_pod_autoscaler;
 pub mod ingress;
 pub mod ingress_class;
@@ -46,6 +49,7 @@ pub mod runtime_class;
 pub mod secret;
 pub mod service;
 mod service_account;
+pub mod service_cidr;
 pub mod stateful_set;
 pub mod storage_class;
 mod validating_webhook_configuration;
@@ -283,6 +287,32 @@ kinds! { ($)
     VolumeBackup: VolumeOperationStatus,
     /// Restores or verifies a snapshot of a PersistentVolumeClaim.
     VolumeRestore: VolumeOperationStatus,
+    /// Configures how the cluster uses a CSI driver.
+    CsiDriver as "CSIDriver",
+    /// The CSI drivers that are registered on a node.
+    CsiNode as "CSINode",
+    /// Attaches a CSI volume to a node.
+    VolumeAttachment: VolumeAttachmentStatus,
+    /// The free space that a CSI driver reports.
+    CsiStorageCapacity as "CSIStorageCapacity",
+    /// Volume parameters that a CSI driver can change.
+    VolumeAttributesClass,
+    /// A category of devices for Dynamic Resource Allocation.
+    DeviceClass,
+    /// A request for devices.
+    ResourceClaim: ResourceClaimStatus,
+    /// A template for one ResourceClaim per pod.
+    ResourceClaimTemplate,
+    /// The devices that a driver publishes.
+    ResourceSlice,
+    /// Assigns API requests to a priority level.
+    FlowSchema: FlowControlStatus,
+    /// A share of the API server's concurrent requests.
+    PriorityLevelConfiguration: FlowControlStatus,
+    /// A range of cluster IPs.
+    ServiceCidr as "ServiceCIDR": ServiceCidrStatus,
+    /// Records the use of an IP address.
+    IpAddress as "IPAddress",
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short
@@ -291,34 +321,21 @@ pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ("Binding", "bindings", &[]),
     ("ClusterTrustBundle", "clustertrustbundles", &[]),
     ("ComponentStatus", "componentstatuses", &["cs"]),
-    ("CSIDriver", "csidrivers", &[]),
-    ("CSINode", "csinodes", &[]),
-    ("CSIStorageCapacity", "csistoragecapacities", &[]),
-    ("DeviceClass", "deviceclasses", &[]),
     ("Eviction", "evictions", &[]),
-    ("FlowSchema", "flowschemas", &[]),
-    ("IPAddress", "ipaddresses", &["ip"]),
     ("Kustomization", "kustomizations", &[]),
     ("LeaseCandidate", "leasecandidates", &[]),
     ("LocalSubjectAccessReview", "localsubjectaccessreviews", &[]),
     ("PodCertificateRequest", "podcertificaterequests", &[]),
     ("PodSecurityPolicy", "podsecuritypolicies", &["psp"]),
-    ("PriorityLevelConfiguration", "prioritylevelconfigurations", &[]),
-    ("ResourceClaim", "resourceclaims", &[]),
-    ("ResourceClaimTemplate", "resourceclaimtemplates", &[]),
-    ("ResourceSlice", "resourceslices", &[]),
     ("Scale", "scales", &[]),
     ("SelfSubjectAccessReview", "selfsubjectaccessreviews", &[]),
     ("SelfSubjectReview", "selfsubjectreviews", &[]),
     ("SelfSubjectRulesReview", "selfsubjectrulesreviews", &[]),
-    ("ServiceCIDR", "servicecidrs", &[]),
     ("StorageVersion", "storageversions", &[]),
     ("StorageVersionMigration", "storageversionmigrations", &[]),
     ("SubjectAccessReview", "subjectaccessreviews", &[]),
     ("TokenRequest", "tokenrequests", &[]),
     ("TokenReview", "tokenreviews", &[]),
-    ("VolumeAttachment", "volumeattachments", &[]),
-    ("VolumeAttributesClass", "volumeattributesclasses", &["vac"]),
     ("Workload", "workloads", &[]),
 ];
 

@@ -15,6 +15,7 @@ pub mod client_view;
 pub mod config_rollout;
 pub mod crd;
 pub mod cron;
+pub mod csi;
 pub mod default;
 pub mod display;
 pub mod encoding;

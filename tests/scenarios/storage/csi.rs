@@ -2,6 +2,7 @@
 
 mod driver;
 mod fixture;
+mod pods;
 mod sidecars;
 
 use std::fs;

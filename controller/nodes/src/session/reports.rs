@@ -92,7 +92,7 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u3
     if !Feature::AddressPools.is_in(cluster) {
         status.announcements.clear();
     }
-    // Only `ReportCsi` and the leader write these fields.
+    // Only `ReportCsi` writes these fields.
     status.volumes_in_use.clear();
     status.csi_reports = 0;
     status.addresses.retain(|view| view.r#type != INTERNAL_IP);

@@ -150,6 +150,7 @@ fn affects_scheduling(operation: &Op) -> bool {
         Op::WriteStatus(put) => is_ground(&put.object),
         Op::SetStatus(set) => is_ground(&set.object),
         Op::Apply(_) | Op::Undo(_) | Op::Delete(_) | Op::Remove(_) | Op::Discard(_) => true,
+        Op::ReportCsi(_) => true,
         Op::Bind(_) | Op::Evict(_) | Op::Preempt(_) | Op::GiveUp(_) | Op::ReplaceVolume(_) => true,
     }
 }

@@ -35,7 +35,6 @@ pub(super) fn protect(errors: &mut Errors, new: &mut NodeStatus, old: &NodeStatu
         &old.volumes_in_use,
         REPORTED_BY_AGENT,
     );
-    new.volumes_attached.clone_from(&old.volumes_attached);
     new.volumes.clone_from(&old.volumes);
     new.kubelet_port = old.kubelet_port;
     new.csi_reports = old.csi_reports;
