@@ -52,6 +52,11 @@
   - {send: 'APPLY /apis/networking.k8s.io/v1/namespaces/$ns/networkpolicies/a?fieldManager=beta', body: *policy}
   - {send: MERGE /apis/networking.k8s.io/v1/namespaces/$ns/networkpolicies/a, body: {spec: {podSelector: {matchLabels: {}}}}}
 
+- name: repeated policy types
+  steps:
+  - {send: POST /apis/networking.k8s.io/v1/namespaces/$ns/networkpolicies, body: {metadata: {name: a}, spec: {policyTypes: [Egress, Egress]}}}
+  - {send: MERGE /apis/networking.k8s.io/v1/namespaces/$ns/networkpolicies/a, body: {spec: {policyTypes: [Egress, Egress, Ingress]}}}
+
 - name: writing back an object changes nothing
   steps:
   - {send: POST /apis/discovery.k8s.io/v1/namespaces/$ns/endpointslices, body: {metadata: {name: a}, addressType: IPv4, endpoints: [{addresses: [192.0.2.1]}]}}

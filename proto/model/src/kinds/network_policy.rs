@@ -75,13 +75,13 @@ impl KindRules for NetworkPolicy {
             let path = format!("spec.egress[{index}]");
             check_rule(errors, &path, "to", &rule.ports, &rule.to);
         }
-        let mut seen = std::collections::BTreeSet::new();
+        // Kubernetes limits the length, but accepts a repeated value (ValidateNetworkPolicySpec).
+        if spec.policy_types.len() > 2 {
+            return errors.add("spec.policyTypes", "must have at most two entries");
+        }
         for (index, direction) in spec.policy_types.iter().enumerate() {
             let path = format!("spec.policyTypes[{index}]");
             match direction.as_str() {
-                INGRESS | EGRESS if !seen.insert(direction) => {
-                    errors.add_duplicate(path, format!("{direction} appears twice"));
-                }
                 INGRESS | EGRESS => {}
                 other => errors.add(
                     path,

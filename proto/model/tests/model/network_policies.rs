@@ -116,9 +116,9 @@ const INVALID: &[(&str, &str, &str)] = &[
         "must be Ingress or Egress",
     ),
     (
-        "policyTypes: [Egress, Egress]",
-        "policyTypes[1]",
-        "Egress appears twice",
+        "policyTypes: [Egress, Egress, Ingress]",
+        "policyTypes",
+        "at most two",
     ),
     (
         "podSelector: {matchExpressions: [{key: a, operator: In}]}",
