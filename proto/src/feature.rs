@@ -206,4 +206,6 @@ features! {
     BindCompleted = 21,
     /// From this level on, the `out-of-service` taint removes the pods of a lost node.
     OutOfServiceTaint = 21,
+    /// From this level on, a volume whose `claimRef` names a claim matches it regardless of the claim's class and selector.
+    PreboundVolumes = 21,
 }

@@ -199,3 +199,17 @@ fn released_volume_waits_for_its_provisioner() {
     world.settle();
     assert!(world.state.volume("disk").is_none());
 }
+
+#[test]
+fn volume_of_another_class_binds_only_to_the_claim_that_it_names() {
+    let volume = VOLUME.replace("storageClassName: csi", "storageClassName: other");
+    let foreign = with_field(&volume, "claimRef: {namespace: other, name: data}");
+    for (volume, binds) in [(&volume, false), (&foreign, false), (&reserved(&volume), true)] {
+        let world = World::new(&[CLAIM, volume]);
+        assert_eq!(
+            world.state.bound_volume(claim(&world)).is_some(),
+            binds,
+            "{volume}"
+        );
+    }
+}

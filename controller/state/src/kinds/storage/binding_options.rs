@@ -249,15 +249,16 @@ impl State {
                 None => true,
                 Some(labels) => labels.as_ref().is_some_and(|labels| labels.matches(&meta.labels)),
             };
+            // Kubernetes, component-helpers, `FindMatchingVolume`. `is_free` checks that the reference names this claim.
+            let is_prebound = of.claim_ref.is_some() && self.supports(Feature::PreboundVolumes);
             let fits = volume.status.as_ref()?.phase == "Available"
                 && meta.deletion_timestamp.is_none()
-                && of.storage_class_name == class
+                && (is_prebound || of.storage_class_name == class && is_selected)
                 && size >= wanted
                 && spec
                     .access_modes
                     .iter()
                     .all(|mode| of.access_modes.contains(mode))
-                && is_selected
                 && mismatched_field(volume, claim).is_none()
                 && (of.claim_ref.is_some() || !has_data_source)
                 && is_free(volume, claim);
