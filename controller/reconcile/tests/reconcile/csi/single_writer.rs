@@ -31,7 +31,8 @@ enum Event {
     },
     /// A leader proposes its commands, which are applied later.
     Delay,
-    Deliver(Index),
+    /// Applies up to this many consecutive late commands. Applying all of them would undo each attachment with its own removal.
+    Deliver(Index, usize),
     ChangeLeader,
     AddPod(&'static str),
     DeletePod {
@@ -54,7 +55,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
         12 => run.prop_map(|(seconds, agents, has_attacher)| Event::Run { seconds, agents, has_attacher }),
         4 => Just(Event::Delay),
-        4 => any::<Index>().prop_map(Event::Deliver),
+        4 => (any::<Index>(), 1..6_usize).prop_map(|(first, count)| Event::Deliver(first, count)),
         1 => Just(Event::ChangeLeader),
         2 => node().prop_map(Event::AddPod),
         5 => any::<(Index, bool)>().prop_map(|(pod, is_forced)| Event::DeletePod { pod, is_forced }),
@@ -90,11 +91,12 @@ fn execute(world: &mut World, events: &[Event], tamper: fn(&mut Command)) {
                 }
             }
             Event::Delay => late.extend(world.planned_commands()),
-            Event::Deliver(_) if late.is_empty() => {}
-            Event::Deliver(first) => {
-                for mut command in late[first.index(late.len())..].iter().cloned() {
+            Event::Deliver(..) if late.is_empty() => {}
+            Event::Deliver(first, count) => {
+                for mut command in late[first.index(late.len())..].iter().take(count).cloned() {
                     tamper(&mut command);
                     world.apply(&command);
+                    world.is_corrupt |= world.attached_nodes().len() > 1;
                 }
             }
             Event::ChangeLeader => world.change_leader(),
