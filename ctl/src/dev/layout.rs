@@ -1,6 +1,8 @@
 //! The directories and names of a development cluster. All are derived from the cluster's name.
 
+use std::fs;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +11,7 @@ use crate::error::CtlError;
 
 /// The name is part of interface names (15 characters at most) and of Unix socket paths (107).
 const NAME_LENGTH_MAX: usize = 8;
+const RUN_PARENT: &str = "/run/bulkhead";
 
 /// Names and paths of one cluster.
 pub(super) struct Layout {
@@ -38,10 +41,25 @@ impl Layout {
         Ok(Self {
             name: name.to_owned(),
             data: PathBuf::from("/var/lib/bulkhead").join(name),
-            run: PathBuf::from("/run/bulkhead").join(name),
+            run: PathBuf::from(RUN_PARENT).join(name),
             log: PathBuf::from("/var/log/bulkhead").join(name),
             bridge: format!("bhb-{name}"),
         })
+    }
+
+    /// Lets every user traverse the directories above the nodes' run directories, as CDI hooks must. The OCI command line creates the
+    /// parent for root only, and so does a strict umask.
+    pub(super) fn allow_traversal(&self) -> Result<(), CtlError> {
+        for path in [&PathBuf::from(RUN_PARENT), &self.run] {
+            fs::metadata(path)
+                .map(|meta| fs::Permissions::from_mode(meta.permissions().mode() | 0o011))
+                .and_then(|permissions| fs::set_permissions(path, permissions))
+                .map_err(CtlError::io(format!(
+                    "failed to change the mode of {}",
+                    path.display()
+                )))?;
+        }
+        Ok(())
     }
 
     /// Returns the path of the record of started processes.

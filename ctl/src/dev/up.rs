@@ -158,6 +158,7 @@ impl Startup<'_> {
             std::fs::create_dir_all(directory)
                 .map_err(CtlError::io(format!("failed to create {}", directory.display())))?;
         }
+        self.layout.allow_traversal()?;
         self.record.write(self.layout)?;
         let pods = self.add_bridge(before, &routes).await?;
         if members == 0 {

@@ -4,6 +4,7 @@
 //! allows it, and with EPERM otherwise.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use agent_devices::protocol::{
@@ -202,12 +203,17 @@ fn pod_of_a_plugin_gets_all_gpus_once_their_hooks_succeed() {
     let spec = format!(
         "{NVIDIA} volumes: [{{name: v, hostPath: {{path: /var/lib/kubelet/device-plugins, type: Directory}}}}],"
     );
+    let run_dir = format!("/run/bulkhead/{}", cluster.name);
+    let set_mode = |mode| fs::set_permissions(&run_dir, fs::Permissions::from_mode(mode)).expect("a mode");
+    set_mode(0o700);
     cluster.apply(&pod(
         "plugin",
         &spec,
         &format!("{ALL_GPUS} volumeMounts: [{{name: v, mountPath: /v}}],"),
         SLEEP,
     ));
+    cluster.wait_for_output(&["describe", "pod/plugin"], &[&run_dir, "chmod o+x"]);
+    set_mode(0o755);
     cluster.wait_for_output(&["describe", "pod/plugin"], &["exited with 3: no driver"]);
     write_cdi_file(cdi.path(), "createContainer", "sleep 600; true", 1);
     cluster.wait_for_output(&["describe", "pod/plugin"], &["timed out after 1s"]);

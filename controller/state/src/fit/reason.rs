@@ -95,7 +95,9 @@ pub fn describe_failure(misfit: &FilterFailure, slots: &[&NodeInfo], template: &
         FilterFailure::Extended(name, _) if slots.iter().all(|slot| slot.extended_capacity(name) == 0) => {
             match PageSize::from_resource(name) {
                 Some(_) => format!("have no {name} (reserve huge pages in the nodes' kernels)"),
-                None => format!("have no {name} (declare it with the agent's `--resource` flag)"),
+                None => format!(
+                    "have no {name} (run its device plugin, or declare it with the agent's `--resource` flag)"
+                ),
             }
         }
         FilterFailure::Extended(name, need) => {

@@ -1,6 +1,8 @@
 //! Adds a container's allocated devices and raw block volumes to its specification.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
@@ -71,6 +73,7 @@ impl RunBuilder<'_> {
         }
         if config.hooks().is_some() {
             let mut root = create_hook_bundle(&self.settings.run_dir.join("hook-bundle"))?;
+            check_traversable(root.path())?;
             root.set_readonly(config.root().as_ref().and_then(Root::readonly));
             config.set_root(Some(root));
         }
@@ -109,4 +112,18 @@ fn create_hook_bundle(bundle: &Path) -> Result<Root, FileError> {
     let mut root = Root::default();
     root.set_path(rootfs);
     Ok(root)
+}
+
+/// The root of a pod's user namespace is an ordinary user on the host, and must reach the bundle by its path.
+fn check_traversable(path: &Path) -> Result<(), FileError> {
+    for directory in path.ancestors().filter(|it| it.is_absolute()) {
+        let meta = directory
+            .metadata()
+            .map_err(files::file_error("read", directory))?;
+        if meta.mode() & 0o001 == 0 {
+            let cause = io::Error::other("other users cannot enter it; run `chmod o+x` on it");
+            return Err(files::file_error("run CDI hooks below", directory)(cause));
+        }
+    }
+    Ok(())
 }
