@@ -141,10 +141,15 @@
   cases:
   - {path: '\.metadata\.finalizers$', bulkhead: '^absent$', kubernetes: '^\["kubernetes\.io/vac-protection"\]$'}
   - {path: '\.metadata\.deletion\w+$', request: 'DELETE \S*/volumeattributesclasses', bulkhead: '^absent$', diverges: true}
+  - {path: '^\.events\[\d+\]\.(type|object\.metadata\.deletion\w+)$', request: 'WATCH \S*/volumeattributesclasses', bulkhead: '^("DELETED"|absent)$'}
 - manual: Some fields have different field managers than in Kubernetes
   cases:
   # The creator of a claim also owns the one of these two fields that it did not write.
   - {path: '\.fieldsV1\.f:spec\.f:dataSource(Ref)?$', kubernetes: '^absent$'}
+  # A status write counts for the ownership of the metadata that it sends, although that metadata is ignored.
+  - {path: '\.fieldsV1\.f:metadata(\.f:finalizers)?$', request: /volumeattachments/}
+  # kube-apiserver 1.34 serializes an absent list of devices as null. 1.36 omits it.
+  - {path: '\.fieldsV1\.f:spec\.f:devices$', request: /resourceslices/, bulkhead: '^absent$'}
 - manual: Pods get no default tolerations
   cases:
   - {path: '\.spec\.tolerations(\[\d\])?$', bulkhead: '^absent$', kubernetes: '^\[?\{"key":"node\.kubernetes\.io/(not-ready|unreachable)"'}
@@ -212,3 +217,9 @@
   - {path: '\.cells\.MissingPL$', bulkhead: '^"\?"$'}
   - {path: '\.status\.conditions(\[Dangling\])?$', request: /flowschemas, bulkhead: '^absent$', kubernetes: Dangling}
   - {path: '\.managedFields\.\(api-priority-and-fairness-config-consumer', bulkhead: '^absent$'}
+- manual: IPAddress rows omit Kubernetes' unnamed third cell
+  cases:
+  - {path: '\.cells\.2$', request: /ipaddresses, bulkhead: '^absent$'}
+- manual: '`storageVersionHash` never denotes a beta version'
+  cases:
+  - {path: '\.resources\[(deviceclasses|resource(claims|claimtemplates|slices)|volumeattributesclasses)\]\.storageVersionHash$'}

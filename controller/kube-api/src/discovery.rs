@@ -20,7 +20,7 @@ use crate::{crd, metrics, response};
 
 /// The groups by descending priority (Kubernetes, pkg/controlplane/apiserver/aggregator.go). If several groups have a resource name,
 /// kubectl uses the first. Other groups follow in alphabetical order.
-const GROUP_ORDER: [&str; 19] = [
+const GROUP_ORDER: [&str; 21] = [
     "",
     "apiregistration.k8s.io",
     "apps",
@@ -40,6 +40,8 @@ const GROUP_ORDER: [&str; 19] = [
     "coordination.k8s.io",
     "node.k8s.io",
     "discovery.k8s.io",
+    "resource.k8s.io",
+    "flowcontrol.apiserver.k8s.io",
 ];
 
 /// The verbs of kinds that users write.

@@ -59,9 +59,10 @@ struct Column {
 /// Returns the `columnDefinitions` of a kind.
 pub(crate) fn columns(kind: Kind) -> Value {
     let columns = LAYOUTS[&kind].iter().map(|column| {
+        let is_name = column.name == "Name" || column.name == "Attacher"; // as in Kubernetes' printers
         json!({
             "name": column.name, "type": if column.cell_type == "count" { "string" } else { column.cell_type },
-            "format": if column.name == "Name" { "name" } else { "" }, "description": "", "priority": u8::from(column.is_wide),
+            "format": if is_name { "name" } else { "" }, "description": "", "priority": u8::from(column.is_wide),
         })
     });
     columns.collect()
