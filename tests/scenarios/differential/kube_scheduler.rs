@@ -75,6 +75,7 @@ fn kube_scheduler_binds_and_preempts_pods() {
 
     // The scheduler allocates the claim, but no node could prepare the device.
     api.delete(&format!("{CORE}/pods/first")).ok();
+    api.wait_deleted(&format!("{CORE}/pods/first")); // its anti-affinity would reject the next pod
     create_pod(
         &api,
         "claiming",

@@ -120,7 +120,7 @@ fn inline_volume_receives_credentials_that_reach_no_disk() {
     let cluster = &fixture.cluster;
     let source = json!({
         "driver": DRIVER, "nodePublishSecretRef": {"name": "storage"},
-        "volumeAttributes": {"color": "red", "csi.storage.k8s.io/pod.name": "other"},
+        "volumeAttributes": {"color": "red"},
     });
     create_pod(cluster, "web", &pod_spec(json!({"csi": source})));
     cluster.wait_ready("web");

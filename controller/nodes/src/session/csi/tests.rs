@@ -15,7 +15,8 @@ use super::report::{
 use super::*;
 
 const VOLUME: &str = "kubernetes.io/csi/disk^h1";
-const OBJECTS: [&str; 4] = [
+const OBJECTS: [&str; 5] = [
+    "{apiVersion: v1, kind: ServiceAccount, metadata: {name: db-account, namespace: default}}",
     "{apiVersion: v1, kind: Secret, metadata: {name: key, namespace: default}, data: {password: b3Blbg==}}",
     "{apiVersion: v1, kind: PersistentVolume, metadata: {name: pv}, spec: {capacity: {storage: 2Gi}, \
      accessModes: [ReadWriteOnce], storageClassName: disk, \
@@ -23,7 +24,7 @@ const OBJECTS: [&str; 4] = [
     "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, namespace: default}, spec: {volumeName: pv, \
      storageClassName: disk, accessModes: [ReadWriteOnce], resources: {requests: {storage: 2Gi}}}}",
     "{apiVersion: v1, kind: Pod, metadata: {name: db, namespace: default}, spec: {containers: [{name: db, image: db}], \
-     volumes: [{name: data, persistentVolumeClaim: {claimName: data}}, {name: inline, csi: {driver: disk}}]}}",
+     serviceAccountName: db-account, volumes: [{name: data, persistentVolumeClaim: {claimName: data}}, {name: inline, csi: {driver: disk}}]}}",
 ];
 
 fn driver(name: &str, key: &str) -> RegisteredDriver {
