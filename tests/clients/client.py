@@ -34,7 +34,7 @@ def every_kind_is_listed():
         api = getattr(client, "".join(word.capitalize() for word in words) + "Api")()
         for resource in api.get_api_resources().resources:
             if "list" in resource.verbs:
-                name = re.sub("(?<=.)([A-Z][a-z])", r"_\1", resource.kind).lower()  # APIService becomes api_service
+                name = re.sub("(?<=.)(?=[A-Z][a-z])|(?<=[a-z])(?=[A-Z])", "_", resource.kind).lower()  # api_service, service_cidr
                 call = getattr(api, f"list_{name}_for_all_namespaces" if resource.namespaced else f"list_{name}")
                 assert call().kind == resource.kind + "List"
                 listed += 1

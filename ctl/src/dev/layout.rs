@@ -127,7 +127,7 @@ impl ClusterRecord {
     pub(super) fn read(layout: &Layout) -> Result<Option<Self>, CtlError> {
         let path = layout.cluster_file();
         let failed = format!("failed to read {}", path.display());
-        match std::fs::read(&path) {
+        match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
                 CtlError::rejected(format!(
                     "{failed}: {error}; run `ctl dev down` to remove the cluster"
@@ -147,7 +147,7 @@ impl ClusterRecord {
         };
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| failed(error.into()))?;
         let temporary = path.with_extension("tmp");
-        std::fs::write(&temporary, bytes).map_err(failed)?;
-        std::fs::rename(&temporary, &path).map_err(failed)
+        fs::write(&temporary, bytes).map_err(failed)?;
+        fs::rename(&temporary, &path).map_err(failed)
     }
 }
