@@ -369,7 +369,7 @@ fn inspect_reports_each_weakened_isolation_layer() {
         weaken();
         let mut output = cluster.ctl(&["inspect", "pod/held"]);
         // The agent repairs the network every few seconds, and may have done so first.
-        if output.code == 0 && layer.starts_with("network") {
+        if !output.stderr.contains(layer) && layer.starts_with("network") {
             weaken();
             output = cluster.ctl(&["inspect", "pod/held"]);
         }
