@@ -118,7 +118,7 @@ const INVALID: &[(&str, &str, &str)] = &[
     (
         "policyTypes: [Egress, Egress, Ingress]",
         "policyTypes",
-        "at most two",
+        "must have at most two",
     ),
     (
         "podSelector: {matchExpressions: [{key: a, operator: In}]}",
