@@ -4,7 +4,10 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use proto::v1::{Container, PodSpec, SeLinuxOptions};
+use agent_devices::PLUGIN_DIR;
+use agent_plugin::KubeletDir;
+use proto::v1::volume::Source;
+use proto::v1::{Container, PodSpec, SeLinuxOptions, Volume};
 
 use super::security::{SecurityError, is_privileged};
 
@@ -38,7 +41,11 @@ pub(crate) fn labels(
     if !is_enabled() {
         return Ok(None);
     }
-    let labels = build_labels(spec, Some(container), categories);
+    // Another policy than deploy/selinux may lack the type.
+    let plugin_labels = plugin_type(spec, container)
+        .map(|kind| build_labels_with_type(spec, Some(container), categories, kind))
+        .filter(|labels| validate_label(&labels.process).is_ok());
+    let labels = plugin_labels.unwrap_or_else(|| build_labels(spec, Some(container), categories));
     for label in [&labels.process, &labels.files] {
         validate_label(label)?;
     }
@@ -72,6 +79,43 @@ pub(crate) fn shared_files_label(
     let label = choose_shared_label(spec, categories);
     validate_label(&label)?;
     Ok(Some(label))
+}
+
+/// Whether the container mounts the directory in which device plugins register.
+pub(super) fn is_device_plugin(spec: &PodSpec, container: &Container) -> bool {
+    let is_plugin_dir = |path: &str| Path::new(path) == Path::new(KubeletDir::STANDARD).join(PLUGIN_DIR);
+    spec.volumes.iter().any(|volume| {
+        matches!(&volume.source, Some(Source::HostPath(host)) if is_plugin_dir(&host.path))
+            && mounts(container, volume)
+    })
+}
+
+/// Returns the default type of a container that needs a socket that `container_t` cannot reach. This grants the pod's author nothing:
+/// the only Pod Security level that admits a hostPath or a privileged container also admits `spc_t`.
+fn plugin_type(spec: &PodSpec, container: &Container) -> Option<&'static str> {
+    let is_shared_with_driver = |volume: &Volume| {
+        matches!(volume.source, Some(Source::HostPath(_) | Source::EmptyDir(_)))
+            && mounts(container, volume)
+            && spec
+                .containers
+                .iter()
+                .any(|other| is_privileged(other) && mounts(other, volume))
+    };
+    if is_device_plugin(spec, container) {
+        Some("container_device_plugin_t")
+    } else {
+        spec.volumes
+            .iter()
+            .any(is_shared_with_driver)
+            .then_some("container_sidecar_t")
+    }
+}
+
+fn mounts(container: &Container, volume: &Volume) -> bool {
+    container
+        .volume_mounts
+        .iter()
+        .any(|mount| mount.name == volume.name)
 }
 
 /// Returns the containers' label if they all have the same one, and the pod's label otherwise. Privileged containers are ignored,
@@ -148,6 +192,16 @@ fn requested_options<'a>(spec: &'a PodSpec, container: Option<&'a Container>) ->
 
 /// Builds the labels. The default is `container_t` with the pod's own pair of categories.
 fn build_labels(spec: &PodSpec, container: Option<&Container>, categories: Option<(u16, u16)>) -> Labels {
+    build_labels_with_type(spec, container, categories, "container_t")
+}
+
+/// `default_type` applies unless the container is privileged or requests a type.
+fn build_labels_with_type(
+    spec: &PodSpec,
+    container: Option<&Container>,
+    categories: Option<(u16, u16)>,
+    default_type: &str,
+) -> Labels {
     let given = requested_options(spec, container);
     let or = |field: fn(&SeLinuxOptions) -> &String, default: &str| {
         let text = given.map(field).filter(|text| !text.is_empty());
@@ -163,7 +217,7 @@ fn build_labels(spec: &PodSpec, container: Option<&Container>, categories: Optio
     let role = or(|options| &options.role, "system_r");
     let kind = or(
         |options| &options.r#type,
-        if privileged { "spc_t" } else { "container_t" },
+        if privileged { "spc_t" } else { default_type },
     );
     Labels {
         process: format!("{user}:{role}:{kind}:{level}"),
@@ -174,7 +228,7 @@ fn build_labels(spec: &PodSpec, container: Option<&Container>, categories: Optio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{PodSecurityContext, SecurityContext};
+    use proto::v1::{HostPathVolumeSource, PodSecurityContext, SecurityContext, VolumeMount};
 
     fn container_with_context(context: SecurityContext) -> Container {
         Container {
@@ -243,6 +297,48 @@ mod tests {
         );
         assert_eq!(pod(None, vec![Container::default(), privileged()]), "s0:c5,c900");
         assert_eq!(pod(None, vec![privileged()]), "s0:c5,c900");
+    }
+
+    #[test]
+    fn only_sidecars_and_device_plugins_get_a_plugin_type() {
+        let mounting = |container| Container {
+            volume_mounts: vec![VolumeMount::default()],
+            ..container
+        };
+        let type_beside = |other, source| {
+            let spec = PodSpec {
+                containers: vec![mounting(Container::default()), Container::default(), other],
+                volumes: vec![Volume {
+                    name: String::new(),
+                    source: Some(source),
+                }],
+                ..PodSpec::default()
+            };
+            assert_eq!(plugin_type(&spec, &spec.containers[1]), None);
+            plugin_type(&spec, &spec.containers[0])
+        };
+        let kubelet = |path: &str| {
+            Source::HostPath(HostPathVolumeSource {
+                path: format!("/var/lib/kubelet/{path}"),
+                ..Default::default()
+            })
+        };
+        let (driver, sidecar) = (|| mounting(privileged()), Some("container_sidecar_t"));
+        assert_eq!(type_beside(driver(), kubelet("plugins/disk")), sidecar);
+        assert_eq!(
+            type_beside(driver(), Source::EmptyDir(Default::default())),
+            sidecar
+        );
+        assert_eq!(type_beside(driver(), Source::Projected(Default::default())), None);
+        assert_eq!(type_beside(privileged(), kubelet("plugins/disk")), None);
+        assert_eq!(
+            type_beside(mounting(Container::default()), kubelet("plugins/disk")),
+            None
+        );
+        assert_eq!(
+            type_beside(Container::default(), kubelet("device-plugins/")),
+            Some("container_device_plugin_t")
+        );
     }
 
     #[test]
