@@ -7,6 +7,7 @@
 pub mod access;
 pub mod browser;
 pub mod cluster;
+pub mod csi;
 pub mod disk;
 pub mod image;
 pub mod kernel;

@@ -9,15 +9,14 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use agent_csi::protocol::{
-    Capability, NodeExpandVolumeRequest, NodeGetCapabilitiesResponse, NodeGetInfoResponse,
-    NodePublishVolumeRequest, NodeServiceCapability, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
-    NodeUnstageVolumeRequest, PluginInfo, RpcCapability, Topology,
+    Capability, NodeExpandVolumeRequest, NodeGetVolumeStatsResponse, NodePublishVolumeRequest,
+    NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, Unit, VolumeUsage,
 };
 use agent_plugin::{Call, Code, Reply, Status};
 use nix::mount::{MntFlags, MsFlags, mount, umount, umount2};
+pub(super) use tests::csi::{DRIVER, TOPOLOGY_KEY};
+use tests::csi::{describe, method_name};
 
-pub(super) const DRIVER: &str = "disk.example.com";
-pub(super) const TOPOLOGY_KEY: &str = "disk.example.com/rack";
 const BLOCK_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +108,7 @@ impl NodePlugin {
     }
 
     async fn handle(self, call: Call) -> Result<Reply, Status> {
-        let method = call.method.rsplit('/').next().unwrap_or_default();
+        let method = method_name(&call);
         {
             let mut backend = self.backend.lock().expect("the backend");
             let fault = backend.faults.get(method).copied();
@@ -136,35 +135,28 @@ impl NodePlugin {
     fn execute(&self, backend: &mut Backend, method: &str, call: &Call) -> Result<Reply, Status> {
         let empty = |()| Reply::message(&());
         match method {
-            "GetInfo" => Ok(Reply::message(&PluginInfo {
-                r#type: "CSIPlugin".to_owned(),
-                name: DRIVER.to_owned(),
-                endpoint: "/var/lib/kubelet/plugins/disk/csi.sock".to_owned(),
-                supported_versions: vec!["1.0.0".to_owned()],
-            })),
-            "NotifyRegistrationStatus" => Ok(Reply::message(&())),
-            "NodeGetInfo" => Ok(Reply::message(&NodeGetInfoResponse {
-                node_id: format!("id-{}", self.node),
-                max_volumes_per_node: 8,
-                accessible_topology: Some(Topology {
-                    segments: [(TOPOLOGY_KEY.to_owned(), "a".to_owned())].into(),
-                }),
-            })),
-            "NodeGetCapabilities" => {
-                let all = [Capability::StageUnstageVolume, Capability::ExpandVolume];
-                let all = all.map(|it| NodeServiceCapability {
-                    rpc: Some(RpcCapability { r#type: it.into() }),
-                });
-                Ok(Reply::message(&NodeGetCapabilitiesResponse {
-                    capabilities: all.into(),
-                }))
-            }
             "NodeStageVolume" => self.stage(backend, call.decode()?).map(empty),
             "NodePublishVolume" => self.publish(backend, call.decode()?).map(empty),
             "NodeExpandVolume" => self.expand(backend, &call.decode()?).map(empty),
             "NodeUnpublishVolume" => self.unpublish(backend, &call.decode()?).map(empty),
             "NodeUnstageVolume" => self.unstage(backend, &call.decode()?).map(empty),
-            _ => Err(call.unimplemented()),
+            "NodeGetVolumeStats" => Ok(Reply::message(&NodeGetVolumeStatsResponse {
+                usage: vec![VolumeUsage {
+                    available: 768 << 20,
+                    total: 1 << 30,
+                    used: 256 << 20,
+                    unit: Unit::Bytes.into(),
+                }],
+            })),
+            _ => describe(
+                call,
+                &self.node,
+                &[
+                    Capability::StageUnstageVolume,
+                    Capability::ExpandVolume,
+                    Capability::GetVolumeStats,
+                ],
+            ),
         }
     }
 
