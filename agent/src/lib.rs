@@ -46,6 +46,7 @@ mod shutdown;
 mod subsystems;
 mod usage;
 pub mod volumes;
+pub mod watchdog;
 
 pub use host::checks;
 

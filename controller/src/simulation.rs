@@ -4,11 +4,12 @@
 //!
 //! - `scenario` runs one cluster from bootstrap to the final checks.
 //! - `faults` and `long_faults` inject faults, and `convergence` checks the recovery.
-//! - `network`, `member`, `agent`, `volumes` and `fence` simulate the machines.
+//! - `network`, `member`, `agent`, `volumes`, `csi` and `fence` simulate the machines.
 //! - `client`, `deployments`, `workloads`, `constraints`, `webhooks` and `membership` generate load.
 //! - `history` records the run, and `check` and `workload_checks` verify it.
 //! - `rollouts` is a scenario of its own for rollbacks and canaries.
 //! - `scenario::lease_changes` changes the node lease, and `scenario::held_level` rolls back an upgrade that holds the schema level.
+//! - `scenario::failover` moves a CSI volume with each proof of a fence.
 //! - `leader_tasks` is a scenario for CA rotation, API access objects, ACME, volume operations and aggregation.
 //!
 //! `retry_check` checks in every scenario that rejected steps back off and do not delay other objects.
@@ -23,6 +24,7 @@ mod check;
 mod client;
 mod constraints;
 mod convergence;
+mod csi;
 mod deployments;
 mod faults;
 mod fence;

@@ -53,6 +53,19 @@ impl Diagnoser<'_> {
                 format!("{node} is out of service; the pod is removed unless it tolerates that taint"),
             ),
             Failover::Unproven(volume) => self.missing_proof(subject, &volume, node),
+            Failover::AwaitsReset => awaits_reset(subject, node),
+            Failover::Reset if !is_managed => waiting(
+                "NodeLost",
+                format!("the watchdog has reset {node}, but no built-in controller replaces the pod"),
+            )
+            .hint(format!("after `ctl delete {subject}`, its volumes are detached")),
+            Failover::Reset => waiting(
+                "AwaitsFence",
+                format!(
+                    "the watchdog has reset {node}; the pod is replaced after its tolerations and any at-most-once fence expire, \
+                     but not while most nodes are lost"
+                ),
+            ),
             Failover::Revocable { .. } if !is_managed => waiting(
                 "NodeLost",
                 format!("no built-in controller replaces it, so its volumes stay on {node}"),
@@ -190,7 +203,10 @@ impl Diagnoser<'_> {
         let name = volume.name;
         let waiting = |reason, message: String| cause(Severity::Waiting, subject, reason, message);
         match volume.detach_blocker(node) {
-            Some(_) if !self.state.is_node_alive(node) && volume.fence_proof(node).is_none() => self.missing_proof(subject, volume, node),
+            Some(_) if !self.state.is_node_alive(node) && volume.fence_proof(node).is_none() => match volume.has_watchdog(node) {
+                true => awaits_reset(subject, node),
+                false => self.missing_proof(subject, volume, node),
+            },
             // The pod is not named, because another PersistentVolume may give the same volume to another namespace.
             Some(DetachBlocker::Pod(_)) => waiting("VolumeInUse", format!("a pod on {node} uses pv/{name}"))
                 .hint("delete that pod; a Deployment with such a volume needs one replica and `strategy: {type: Recreate}`"),
@@ -214,7 +230,7 @@ impl Diagnoser<'_> {
         if volume.is_attachable() && volume.is_single_node() {
             hint.push_str(&format!(
                 ". If a detach reliably revokes a node's access, annotate csidriver/{} with {DETACH_REVOKES_ACCESS_ANNOTATION}=true for \
-                 automatic failover",
+                 automatic failover; otherwise run the agents with --watchdog",
                 volume.driver
             ));
         }
@@ -324,4 +340,10 @@ fn taint_hint(node: &str) -> String {
 
 fn sidecar_hint(sidecar: &str) -> String {
     format!("check that the driver's csi-{sidecar} container is running, and read its log")
+}
+
+fn awaits_reset(subject: &str, node: &str) -> Cause {
+    let message = format!("{node} is lost, and keeps its volumes until its watchdog has certainly reset it");
+    cause(Severity::Waiting, subject, "AwaitsFence", message)
+        .hint("by default, the wait ends 47 s after the node's last heartbeat or the last leader election")
 }

@@ -20,6 +20,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::csi::{CsiAgent, SharedDisk};
 use super::fence::{Clock, deployment_of};
 use super::leader_tasks::{acme_server, backups};
 use super::member::{World, caller};
@@ -98,6 +99,8 @@ pub(super) struct SimulatedNode {
     pub(super) host: Host,
     /// The schema level of the agent, from its next start.
     pub(super) level: u32,
+    /// The CSI volume that all pods of the scenario use, if any.
+    pub(super) disk: Option<SharedDisk>,
     ledger: Arc<Mutex<Ledger>>,
     clock: Clock,
     agent: Option<JoinHandle<()>>,
@@ -109,6 +112,7 @@ impl SimulatedNode {
             name: format!("n{number}"),
             host: AGENTS + number,
             level: SCHEMA_LEVEL,
+            disk: None,
             ledger: Arc::default(),
             // Up to 10 % of drift, the most that the kernel allows (adjtimex(2)).
             clock: Clock {
@@ -124,6 +128,7 @@ impl SimulatedNode {
             name: self.name.clone(),
             host: self.host,
             level: self.level,
+            disk: self.disk.clone(),
             life: world.network.start_host(self.host),
             ledger: self.ledger.clone(),
             clock: self.clock,
@@ -144,6 +149,9 @@ impl SimulatedNode {
     pub(super) fn reboot(&mut self, world: &World) {
         self.kill(world, true);
         world.monitors.reboot(&self.name);
+        if let Some(disk) = &self.disk {
+            disk.reboot(&self.name);
+        }
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -162,6 +170,7 @@ struct Agent {
     name: String,
     host: Host,
     level: u32,
+    disk: Option<SharedDisk>,
     life: u64,
     ledger: Arc<Mutex<Ledger>>,
     clock: Clock,
@@ -174,6 +183,29 @@ impl Agent {
     }
 
     async fn run(mut self) {
+        let Some(disk) = self.disk.clone() else {
+            return self.run_sessions().await;
+        };
+        let csi = CsiAgent::new(
+            &self.world,
+            disk,
+            &self.name,
+            (self.host, self.life),
+            &mut self.random,
+        );
+        let ledger = self.ledger.clone();
+        let find_pod = move || {
+            let ledger = ledger.lock().expect("no holder panics");
+            let pod = ledger
+                .pods
+                .iter()
+                .find(|(_, pod)| !matches!(pod.phase, Phase::Gone));
+            pod.map(|(uid, _)| uid.clone())
+        };
+        tokio::join!(self.run_sessions(), csi.run(find_pod));
+    }
+
+    async fn run_sessions(mut self) {
         loop {
             let member = self.world.endpoints.any(&mut self.random);
             let why = self.session(member).await;
@@ -295,8 +327,11 @@ impl Agent {
         }
     }
 
-    /// Passes a granted lease to the monitors of the at-most-once pods.
+    /// Passes a granted lease to the watchdog and to the monitors of the at-most-once pods.
     fn renew(&self, sent: Instant, lease: Duration) {
+        if let Some(disk) = &self.disk {
+            disk.renew(&self.name, self.clock, sent, lease);
+        }
         for (uid, pod_state) in &self.ledger().pods {
             if let Some(deployment) = &pod_state.fenced {
                 let (monitors, name) = (&self.world.monitors, &self.name);

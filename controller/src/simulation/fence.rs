@@ -30,7 +30,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    fn to_real_time(self, time: Duration) -> Duration {
+    pub(super) fn to_real_time(self, time: Duration) -> Duration {
         time * self.per_mille / 1000
     }
 }

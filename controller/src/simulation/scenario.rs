@@ -1,6 +1,7 @@
 //! One simulated scenario. A cluster is bootstrapped, suffers the seed's faults under client load, and must converge. It must converge
 //! again after one long fault.
 
+mod failover;
 mod held_level;
 mod lease_changes;
 mod predictions;

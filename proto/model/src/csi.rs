@@ -8,6 +8,11 @@ use crate::{InvalidValue, name};
 
 /// With `true` on a CSIDriver, the operator declares that a node cannot write to a volume after the driver has detached it.
 pub const DETACH_REVOKES_ACCESS_ANNOTATION: &str = "bulkhead.io/detach-revokes-access";
+/// On a CSIDriver: the comma-separated label keys that the driver may add to its nodes, beyond those that are evidently topology keys.
+pub const TOPOLOGY_KEYS_ANNOTATION: &str = "bulkhead.io/topology-keys";
+/// A cluster restore sets it on the namespace `kube-system` and on each VolumeAttachment. An operator removes it from the namespace to
+/// declare that no machine of the old cluster uses a volume.
+pub const RESTORE_HOLD_ANNOTATION: &str = "bulkhead.io/restore-hold";
 /// On a Node: a JSON object with the node's identifier for each driver.
 pub const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 /// The taint by which an operator declares that a node is powered off.
@@ -34,6 +39,12 @@ pub fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
 /// Returns a volume's name in a node's `volumesInUse` and `volumesAttached`.
 pub fn unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
+}
+
+/// Whether only one node may use a volume (Kubernetes, pkg/volume/util, `IsMultiAttachAllowed`).
+pub fn is_single_node(volume: &PersistentVolume) -> bool {
+    let mut modes = volume.spec.iter().flat_map(|spec| &spec.access_modes);
+    !modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
 }
 
 /// Returns the source of a volume if it belongs to a CSI driver.

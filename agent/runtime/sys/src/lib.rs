@@ -22,6 +22,7 @@ pub mod seccomp;
 pub mod socket;
 pub mod time;
 pub mod tty;
+pub mod watchdog;
 
 use std::io;
 

@@ -136,3 +136,12 @@ fn pending_expansion_and_modification_name_the_resizer() {
         );
     }
 }
+
+#[test]
+fn wait_for_a_watchdog_is_explained() {
+    let mut cluster = cluster_with_volume();
+    let report = csi::watchdog_report(&cluster.0, "n1", &["handle"]);
+    cluster.0.write(Op::ReportCsi(report));
+    cluster.set_node_ready("Unknown", "NodeStatusUnknown", "no heartbeat");
+    assert_reason(&cluster, Kind::Pod, "a", "AwaitsFence", "its watchdog");
+}

@@ -95,6 +95,8 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u3
     // Only `ReportCsi` writes these fields.
     status.volumes_in_use.clear();
     status.csi_reports = 0;
+    status.volumes_attached.clear(); // derived from the VolumeAttachments
+    status.watchdog = None;
     status.addresses.retain(|view| view.r#type != INTERNAL_IP);
     let own = NodeAddress {
         r#type: INTERNAL_IP.to_owned(),

@@ -102,6 +102,7 @@ fn detach(
     if volume.may_be_mounted(node) {
         let why = match volume.fence_proof(node) {
             Some(FenceProof::OutOfService) => "the node is out of service",
+            Some(FenceProof::Watchdog) => "the node's watchdog has reset it",
             Some(FenceProof::RevokingDriver) if is_fenced(result, view, node) => {
                 "the node is lost, and the driver revokes its access"
             }

@@ -1,10 +1,11 @@
-//! Computes when an at-most-once pod on a lost node has certainly stopped.
+//! Computes when an at-most-once pod on a lost node has certainly stopped, and when a watchdog has reset such a node.
 //!
 //! The pod's monitor terminates it, even without an agent. It signals the containers when the node's last lease expires, counted from when
 //! the node sent the heartbeat, and kills them after the pod's grace period. The leader counts the same lease from when it received the
 //! heartbeat, which is later. So after the leader's lease and the grace period the containers have stopped, apart from clock drift and the
 //! time that a kill takes.
 
+use proto::v1::NodeWatchdog;
 use state::record::PodRecord;
 
 /// The time that a kill may take, in milliseconds: one second until the kernel kills a monitor that has not acted, plus a margin for a busy
@@ -23,4 +24,10 @@ pub(super) fn fence_delay_ms(pod: &PodRecord) -> i64 {
     let grace = spec.and_then(|spec| spec.termination_grace_period_seconds);
     let grace_ms = i64::from(grace.unwrap_or(GRACE_SECONDS).max(0)) * 1_000;
     grace_ms + grace_ms / i64::from(CLOCK_DRIFT_DIVISOR) + KILL_MARGIN_MS
+}
+
+/// Returns how many milliseconds after the lease has expired on a node its watchdog has certainly reset it.
+pub(super) fn reset_delay_ms(watchdog: &NodeWatchdog) -> i64 {
+    let reset_ms = i64::from(watchdog.reset_ms);
+    reset_ms + reset_ms / i64::from(CLOCK_DRIFT_DIVISOR) + KILL_MARGIN_MS
 }

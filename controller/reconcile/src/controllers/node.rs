@@ -7,11 +7,11 @@ use model::{Kind, object};
 use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Remove};
-use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Taint};
+use proto::v1::{Condition, Node, NodeStatus, NodeWatchdog, ObjectMeta, Taint};
 use state::event::{self, EventSubject, PendingEvent};
 use state::fields::conditions;
 use state::key::ObjectKey;
-use state::kinds::nodes::{NODE_STATUS_UNKNOWN, is_lost, out_of_service_taint};
+use state::kinds::nodes::{NODE_STATUS_UNKNOWN, is_lost, out_of_service_taint, watchdog};
 use state::kinds::storage::attachments::Failover;
 use state::record::{PodRecord, controller_ref, millis};
 
@@ -80,6 +80,9 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         // An at-most-once pod is removed only while the node is marked lost. The node is marked ready before it gets a new lease, so a
         // late removal fails its precondition.
         let past_ms = if is_lost(node) { past_ms - drift_ms } else { 0 };
+        if record_watchdog_reset(&mut result, view, key, node, past_ms) {
+            return result;
+        }
         let (stopped, rest) = partition_fenced(view, &mut result, name, past_ms);
         for (key, pod) in rest {
             handle_pod_on_lost_node(&mut result, view, key, pod, since);
@@ -100,6 +103,52 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         }
     }
     result
+}
+
+/// Records that the watchdog of a node whose lease expired at least `past_ms` ago has reset it, once that is certain. Returns whether it
+/// changes the node, which triggers another reconcile.
+fn record_watchdog_reset(
+    result: &mut ReconcileResult,
+    view: &ReconcileContext,
+    key: &ObjectKey,
+    node: &Node,
+    past_ms: i64,
+) -> bool {
+    let Some((promise, meta)) = watchdog(node)
+        .filter(|it| !it.has_reset)
+        .zip(node.metadata.as_ref())
+    else {
+        return false;
+    };
+    let left = fencing::reset_delay_ms(promise) - past_ms;
+    if left > 0 {
+        result.requeue(Some(view.now.saturating_add(left)));
+        return false;
+    }
+    let subject = EventSubject {
+        key,
+        uid: &meta.uid,
+        version: &meta.resource_version,
+        now: view.now,
+    };
+    let message = format!(
+        "Node {} has had no lease for longer than its watchdog allows, so its volumes can move",
+        meta.name
+    );
+    let status = NodeStatus {
+        watchdog: Some(NodeWatchdog {
+            has_reset: true,
+            ..NodeWatchdog::default()
+        }),
+        ..NodeStatus::default()
+    };
+    // A new lease and a new promise both change the node's version first, so a late verdict is rejected.
+    result.add_step(
+        vec![expect_version(key, &meta.resource_version)],
+        vec![set_node_status(meta, status, Vec::new())],
+        vec![subject.warning("WatchdogReset", message)],
+    );
+    true
 }
 
 /// Removes the pods of a node that an operator has declared powered off, except running pods that tolerate the taint. Returns whether it
@@ -137,8 +186,12 @@ fn required_fence_ms(view: &ReconcileContext, key: &ObjectKey, pod: &PodRecord) 
     if pod.may_run_fenced() {
         return Some(fencing::fence_delay_ms(pod));
     }
-    let is_revocable = matches!(view.state.failover(key, pod), Failover::Revocable { .. });
-    is_revocable.then(|| fencing::fence_delay_ms(pod).min(REVOCATION_DELAY_MS_MAX))
+    match view.state.failover(key, pod) {
+        Failover::Revocable { .. } => Some(fencing::fence_delay_ms(pod).min(REVOCATION_DELAY_MS_MAX)),
+        // The wait is over, but the removal must still fail if the node returns first.
+        Failover::Reset => Some(0),
+        Failover::Unaffected | Failover::AwaitsReset | Failover::Unproven(_) => None,
+    }
 }
 
 type Pods<'a> = Vec<(&'a ObjectKey, &'a PodRecord)>;
@@ -319,19 +372,24 @@ fn update_conditions(
         now: view.now,
     };
     let events = wanted.iter().map(|it| condition_event(subject, it)).collect();
+    let status = NodeStatus {
+        conditions: wanted,
+        ..Default::default()
+    };
+    result.add_operation(set_node_status(&meta, status, removed), events);
+}
+
+fn set_node_status(meta: &ObjectMeta, status: NodeStatus, removed_conditions: Vec<String>) -> Op {
     let object = Node {
         metadata: Some(ObjectMeta {
             name: meta.name.clone(),
             uid: meta.uid.clone(),
             ..Default::default()
         }),
-        status: Some(NodeStatus {
-            conditions: wanted,
-            ..Default::default()
-        }),
+        status: Some(status),
         ..Default::default()
     };
-    result.add_operation(set_status(object::from(object), removed), events);
+    set_status(object::from(object), removed_conditions)
 }
 
 fn condition_event(node: EventSubject, condition: &Condition) -> PendingEvent {
@@ -355,8 +413,9 @@ fn should_remove(
 ) -> bool {
     let loses_all_claims = match view.state.failover(key, pod) {
         // A replacement could not use the volume, whereas this pod continues if its node returns. Only a forced deletion overrides that.
-        Failover::Unproven(_) if pod.grace_seconds != Some(0) => return false,
-        Failover::Unproven(_) | Failover::Unaffected => false,
+        Failover::Unproven(_) | Failover::AwaitsReset if pod.grace_seconds != Some(0) => return false,
+        Failover::Unproven(_) | Failover::AwaitsReset | Failover::Unaffected => false,
+        Failover::Reset => true,
         Failover::Revocable { covers_all_claims } => covers_all_claims,
     };
     if pod.ordinal.is_some() && !pod.template.fenced && !loses_all_claims && !pod.status.finished {

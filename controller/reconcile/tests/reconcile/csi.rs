@@ -1,7 +1,9 @@
 //! CSI volumes: attachments and failover.
 
+mod lifecycle;
 mod provisioning;
 mod single_writer;
+mod watchdog;
 mod world;
 
 use model::Kind;

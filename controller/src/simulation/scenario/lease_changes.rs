@@ -52,7 +52,7 @@ impl Scenario {
         Ok(())
     }
 
-    fn choose<T: Copy>(&mut self, values: &[T]) -> T {
+    pub(super) fn choose<T: Copy>(&mut self, values: &[T]) -> T {
         values[self.random.below(values.len() as u64) as usize]
     }
 

@@ -11,6 +11,7 @@ use proto::{Message, Timestamp};
 use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::OBJECT_BYTES_MAX;
 use crate::key::ObjectKey;
+use crate::kinds::nodes::{is_lost, is_reset};
 use crate::kinds::pod_cidr::NodeCidrs;
 use crate::record::Record;
 use model::pod_spec::taint::NO_EXECUTE;
@@ -43,6 +44,18 @@ pub(super) fn set_taint_times(new: &mut Object, old: &Object, time: Timestamp) {
         };
         let since = before.iter().find(same).and_then(|there| there.time_added);
         taint.time_added = (taint.effect == NO_EXECUTE).then(|| since.unwrap_or(time));
+    }
+}
+
+/// Stores a leader's verdict that a watchdog has reset a node. The verdict ends in the same write that marks the node ready, because the
+/// node can then get a lease and mount its volumes again.
+pub(super) fn update_watchdog_reset(new: &mut Object, given: &Object) {
+    let (Some(Any::Node(new)), Some(Any::Node(given))) = (&mut new.object, &given.object) else {
+        return;
+    };
+    let has_reset = is_lost(new) && (is_reset(new) || is_reset(given));
+    if let Some(watchdog) = new.status.as_mut().and_then(|status| status.watchdog.as_mut()) {
+        watchdog.has_reset = has_reset;
     }
 }
 

@@ -208,7 +208,9 @@ impl ApplyContext {
         keep_patched_resources(&mut new, &old);
         // These fields have commands of their own, because a status report can arrive late.
         new.volumes_in_use = old.volumes_in_use;
+        new.volumes_attached = old.volumes_attached;
         new.csi_reports = old.csi_reports;
+        new.watchdog = old.watchdog;
         if let Some(info) = &new.node_info {
             let labels = &mut node.metadata.get_or_insert_default().labels;
             node::set_well_known_labels(labels, &update.name, info, self.state.level());
@@ -288,6 +290,7 @@ impl ApplyContext {
         if !one_by_one && self.state.supports(Feature::WritableStatus) {
             self.state.keep_client_writes(&mut new, &old, &time);
         }
+        node::update_watchdog_reset(&mut new, given);
         self.publish_config_status(&mut new, &old);
         if !object::status_equal(&new, &old) {
             self.store(key, new);

@@ -1,7 +1,7 @@
 //! Facts about a stored Node that both apply and the reconcilers need.
 
 use model::csi::OUT_OF_SERVICE_TAINT;
-use proto::v1::{Node, Taint};
+use proto::v1::{Node, NodeWatchdog, Taint};
 
 use crate::fields::conditions;
 
@@ -24,6 +24,22 @@ pub fn out_of_service_taint(node: &Node) -> Option<&Taint> {
     taints
         .find(|taint| taint.key == OUT_OF_SERVICE_TAINT)
         .filter(|_| is_lost(node))
+}
+
+/// Returns a node's promise to reset itself.
+pub fn watchdog(node: &Node) -> Option<&NodeWatchdog> {
+    node.status.as_ref()?.watchdog.as_ref()
+}
+
+/// Returns the entries of `volumesInUse` that a node's watchdog covers.
+pub fn watchdog_volumes(node: &Node) -> impl Iterator<Item = &String> {
+    let positions = watchdog(node).into_iter().flat_map(|it| &it.volumes);
+    positions.filter_map(|position| node.status.as_ref()?.volumes_in_use.get(*position as usize))
+}
+
+/// Whether a node has been lost for so long that it has either been reset or unmounted all of its [`watchdog_volumes`].
+pub fn is_reset(node: &Node) -> bool {
+    watchdog(node).is_some_and(|it| it.has_reset)
 }
 
 /// Returns the address at which a node serves LoadBalancers, unless the node is not ready or is excluded.

@@ -36,8 +36,16 @@ pub(super) fn protect(errors: &mut Errors, new: &mut NodeStatus, old: &NodeStatu
         REPORTED_BY_AGENT,
     );
     new.volumes.clone_from(&old.volumes);
+    keep(
+        errors,
+        "status.volumesAttached",
+        &mut new.volumes_attached,
+        &old.volumes_attached,
+        "it reflects the node's VolumeAttachments",
+    );
     new.kubelet_port = old.kubelet_port;
     new.csi_reports = old.csi_reports;
+    new.watchdog.clone_from(&old.watchdog);
     new.announcements.clone_from(&old.announcements);
     let given = new.node_info.take().unwrap_or_default();
     if given != NodeSystemInfo::default() && old.node_info.as_ref().map(summary) != Some(summary(&given)) {

@@ -45,6 +45,17 @@ pub fn report(state: &State, node: &str, handles: &[&str]) -> CsiReport {
             topology: [("disk".to_owned(), node.to_owned())].into(),
             max_volumes: 0,
         }],
+        ..CsiReport::default()
+    }
+}
+
+/// As [`report`], from a node whose watchdog covers the volumes and has the default timeout.
+pub fn watchdog_report(state: &State, node: &str, handles: &[&str]) -> CsiReport {
+    let report = report(state, node, handles);
+    CsiReport {
+        watchdog_volumes: report.volumes_in_use.clone(),
+        watchdog_reset_ms: 29_000,
+        ..report
     }
 }
 

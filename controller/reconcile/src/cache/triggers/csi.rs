@@ -6,7 +6,7 @@ use model::{Kind, object};
 use proto::v1::{Node, Object};
 use state::State;
 use state::key::ObjectKey;
-use state::kinds::nodes::{is_lost, out_of_service_taint};
+use state::kinds::nodes::{is_lost, is_reset, out_of_service_taint};
 use state::kinds::storage::attachments::{unique_name, volume_name, volumes_in_use};
 use state::kinds::storage::claim_keys;
 use state::record::PodRecord;
@@ -65,7 +65,8 @@ impl CsiTriggers {
         let [was, is] = sides.map(|side| {
             let node = side?;
             let has_reported = node.status.as_ref().is_some_and(|status| status.csi_reports > 0);
-            Some((is_lost(node), out_of_service_taint(node).is_some(), has_reported))
+            let proofs = (out_of_service_taint(node).is_some(), is_reset(node));
+            Some((is_lost(node), proofs, has_reported))
         });
         if was != is {
             self.record_node(key.name());

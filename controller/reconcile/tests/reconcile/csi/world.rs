@@ -141,6 +141,13 @@ impl World {
         batches.into_iter().map(|batch| batch.command).collect()
     }
 
+    /// As [`World::planned_commands`], a second later.
+    pub(super) fn plan_next_turn(&mut self) -> Vec<Command> {
+        self.now += 1000;
+        self.reconciler.update_liveness(self.liveness());
+        self.planned_commands()
+    }
+
     pub(super) fn change_leader(&mut self) {
         self.reconciler = Reconciler::from_state(&self.state);
     }

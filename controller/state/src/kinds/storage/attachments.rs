@@ -11,7 +11,7 @@ use proto::v1::{CsiDriver, Node, PersistentVolume, PodSpec, VolumeAttachment};
 
 use super::claim_names;
 use crate::key::ObjectKey;
-use crate::kinds::nodes::out_of_service_taint;
+use crate::kinds::nodes::{is_reset, out_of_service_taint, watchdog_volumes};
 use crate::record::PodRecord;
 use crate::store::State;
 
@@ -34,6 +34,8 @@ pub struct CsiVolume<'a> {
 pub enum FenceProof {
     /// An operator has declared that the node is powered off.
     OutOfService,
+    /// The node's watchdog has reset the machine.
+    Watchdog,
     /// The node is lost or deleted, and the detach itself revokes its access.
     RevokingDriver,
 }
@@ -70,6 +72,10 @@ pub enum Failover<'a> {
         /// The pod has no other claim, so a replacement cannot write beside it.
         covers_all_claims: bool,
     },
+    /// The node's watchdog covers all such volumes that are not revocable, but may not have reset the machine yet.
+    AwaitsReset,
+    /// The watchdog has reset the machine. The pod does not run there, because it cannot start without its volumes.
+    Reset,
     /// The node may keep writing to this volume.
     Unproven(CsiVolume<'a>),
 }
@@ -80,10 +86,9 @@ impl<'a> CsiVolume<'a> {
         csi::requires_attachment(self.state.csi_driver(self.driver))
     }
 
-    /// Whether only one node may use the volume (Kubernetes, pkg/volume/util, `IsMultiAttachAllowed`).
+    /// Whether only one node may use the volume.
     pub fn is_single_node(&self) -> bool {
-        let mut modes = self.object.spec.iter().flat_map(|spec| &spec.access_modes);
-        !modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+        csi::is_single_node(self.object)
     }
 
     /// Returns the key of the volume's VolumeAttachment for a node, which may not exist.
@@ -133,10 +138,19 @@ impl<'a> CsiVolume<'a> {
             .is_none_or(|status| status.csi_reports == 0 || status.volumes_in_use.contains(&self.unique_name))
     }
 
+    /// Whether a node has promised that its watchdog resets it if it keeps the volume without a lease.
+    pub fn has_watchdog(&self, node: &str) -> bool {
+        let mut covered = self.state.node(node).into_iter().flat_map(watchdog_volumes);
+        self.is_attachable() && covered.any(|name| *name == self.unique_name)
+    }
+
     /// Returns the proof that permits a detach while the volume may be mounted.
     pub fn fence_proof(&self, node: &str) -> Option<FenceProof> {
         if self.state.node(node).and_then(out_of_service_taint).is_some() {
             return Some(FenceProof::OutOfService);
+        }
+        if self.has_watchdog(node) && self.state.node(node).is_some_and(is_reset) {
+            return Some(FenceProof::Watchdog);
         }
         (self.is_revocable() && !self.state.is_node_alive(node)).then_some(FenceProof::RevokingDriver)
     }
@@ -295,16 +309,29 @@ impl State {
             return Failover::Unaffected;
         };
         let (mut has_revocable, mut covers_all_claims) = (false, true);
+        let (mut has_watchdog, mut needs_watchdog) = (false, false);
         for name in super::lasting_claim_names(spec, key.name()) {
             let claim = ObjectKey::new(Kind::PersistentVolumeClaim, key.namespace(), &name);
             match self.csi_volume_of_claim(&claim).filter(CsiVolume::is_single_node) {
-                Some(volume) if volume.is_revocable() => has_revocable = true,
+                Some(volume) if volume.is_revocable() => {
+                    has_revocable = true;
+                    has_watchdog |= volume.has_watchdog(&pod.node);
+                }
+                Some(volume) if volume.has_watchdog(&pod.node) => {
+                    (has_watchdog, needs_watchdog) = (true, true)
+                }
                 // Without an attachment, nothing would stop a node that returns and mounts the volume before the pod's removal.
                 Some(volume) if !volume.is_attachable() || volume.may_be_mounted(&pod.node) => {
                     return Failover::Unproven(volume);
                 }
                 Some(_) | None => covers_all_claims = false,
             }
+        }
+        if has_watchdog && self.node(&pod.node).is_some_and(is_reset) {
+            return Failover::Reset;
+        }
+        if needs_watchdog {
+            return Failover::AwaitsReset;
         }
         match has_revocable {
             true => Failover::Revocable { covers_all_claims },
