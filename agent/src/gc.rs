@@ -75,15 +75,13 @@ pub(crate) fn remove_images(
     };
     // Identify used images by digest, because a tag may have moved since the container started.
     let mut used: BTreeSet<String> = statuses.iter().flat_map(used_image_digests).collect();
+    used.extend(crate::pod::image_volume_digests(
+        &pods.node().settings.pods_dir(),
+    )?);
     for pod in pods.desired() {
-        let spec = pod.spec.iter();
-        let containers = spec.flat_map(|spec| {
-            let all = spec.init_containers.iter().chain(&spec.containers);
-            all.chain(&spec.ephemeral_containers)
-        });
-        for container in containers {
+        for reference in pod.spec.iter().flat_map(model::pod_spec::image::references) {
             // A damaged image is pulled again, and must not prevent the removal of other images.
-            let image = store.resolve(&container.image).ok().flatten();
+            let image = store.resolve(reference).ok().flatten();
             used.extend(image.map(|image| image.digest));
         }
     }

@@ -50,6 +50,7 @@ pub(crate) use pause::PauseTurn;
 pub(crate) use state::finished::FinishedPod;
 pub(crate) use state::history::has_terminal_phase;
 pub use state::view::ContainerHandle;
+pub(crate) use volume::image::image_volume_digests;
 
 /// The mounts of a container other than its volumes: the default mounts, devices, one per cgroup controller, and the pod's files.
 const OWN_MOUNTS_MAX: usize = 64;

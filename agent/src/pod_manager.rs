@@ -321,6 +321,10 @@ impl PodManager {
         })
     }
 
+    pub(crate) fn node(&self) -> &NodeContext {
+        &self.node
+    }
+
     /// The latest statuses of the pods that have an actor. Returns `None` while a pod has not reported, because its images are
     /// unknown.
     pub(crate) fn statuses(&self) -> Option<Vec<PodStatus>> {

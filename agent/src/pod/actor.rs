@@ -116,7 +116,7 @@ pub(super) struct Probes {
     pub(super) _task: Option<AbortOnDropHandle<()>>,
 }
 
-/// The container's name, the requested image reference, and the result of the pull.
+/// The key in `Actor::live`, the requested image reference, and the result of the pull.
 pub(super) type PullResult = (String, String, Result<Image, ImageFailure>);
 
 /// The capacity of the channel for pull results: one for each container that can request a pull before the first result is read.
@@ -162,10 +162,12 @@ pub(super) struct Actor {
     pub(super) refresh: VolumeRefresh,
     /// Set while a step waits for CSI volumes: the time from which the wait is reported.
     pub(super) csi_deadline: Option<tokio::time::Instant>,
+    pub(super) volume_thread: agent_csi::AccessThread,
     pub(super) has_files: bool,
     pub(super) last_error: Option<StepError>,
     pub(super) backoff: Backoff,
     pub(super) container_retry_at: Option<i64>,
+    /// By container name. An image volume also has an entry, for the state of its pull.
     pub(super) live: BTreeMap<String, ContainerRuntimeState>,
     pub(super) strays_killed: BTreeMap<String, i64>,
     pub(super) pull_results: (mpsc::Sender<PullResult>, mpsc::Receiver<PullResult>),
@@ -219,6 +221,7 @@ impl Actor {
             volumes_ready: false,
             refresh: VolumeRefresh::default(),
             csi_deadline: None,
+            volume_thread: Default::default(),
             has_files: false,
             last_error: None,
             backoff: Backoff::default(),
@@ -293,12 +296,12 @@ impl Actor {
     }
 
     fn on_pull_result(&mut self, (name, reference, result): PullResult) {
-        let wants = self
+        let is_outdated = self
             .pod
             .as_ref()
             .and_then(|pod| find_container(pod, &name))
-            .is_some_and(|container| container.image == reference);
-        if !wants {
+            .is_some_and(|container| container.image != reference);
+        if is_outdated {
             return; // requested before the image reference changed
         }
         let live = self.live.entry(name).or_default();
@@ -458,6 +461,7 @@ impl Actor {
                 _ => true,
             },
             evicted: self.record.evicted.is_some(),
+            restarts_all: self.record.restart_all_cause.is_some(),
             strays: self.strays(&containers),
             containers: containers
                 .iter()

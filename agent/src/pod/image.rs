@@ -21,7 +21,7 @@ pub(super) struct ImageFailure {
     pub(super) message: String,
 }
 
-/// The state of a container's image in the pod's actor.
+/// The state of a container's or a volume's image in the pod's actor.
 #[derive(Debug, Default)]
 pub(super) enum ImageState {
     #[default]
@@ -31,6 +31,8 @@ pub(super) enum ImageState {
         _task: AbortOnDropHandle<()>,
     },
     Present(Arc<Image>),
+    /// The image of a volume that is already mounted.
+    Mounted,
     Failed(ImageFailure),
 }
 
@@ -101,11 +103,11 @@ pub(super) async fn pull(
 
 /// Returns the progress of the running pulls of a pod's images.
 pub(crate) fn running_pulls(images: &Store, pod: &Pod) -> Vec<ImagePull> {
-    let containers = pod.spec.iter().flat_map(|spec| {
-        let all = spec.init_containers.iter().chain(&spec.containers);
-        all.chain(&spec.ephemeral_containers)
-    });
-    let references: BTreeSet<&str> = containers.map(|container| container.image.as_str()).collect();
+    let references: BTreeSet<&str> = pod
+        .spec
+        .iter()
+        .flat_map(model::pod_spec::image::references)
+        .collect();
     let pulls = references.into_iter().filter_map(|reference| {
         let progress = images.pull_progress(reference)?;
         Some(ImagePull {

@@ -82,7 +82,9 @@ pub(crate) fn measured_volumes(settings: &Settings, uid: &str, spec: &PodSpec) -
                 let kind = VolumeKind::Claim(driver.managed_claim()?.to_owned());
                 (kind, directory, Some(size))
             }
-            VolumeType::HostPath(_) | VolumeType::Config | VolumeType::Projected => return None,
+            VolumeType::HostPath(_) | VolumeType::Config | VolumeType::Projected | VolumeType::Image => {
+                return None;
+            }
         };
         Some(MeasuredVolume {
             name: volume.name.clone(),

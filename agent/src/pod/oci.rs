@@ -4,6 +4,7 @@ pub(crate) mod apparmor;
 pub(crate) mod container;
 pub(crate) mod downward;
 pub(crate) mod env;
+pub(crate) mod env_files;
 pub(crate) mod hostname_dns;
 pub(crate) mod resources;
 pub(crate) mod rlimits;

@@ -19,12 +19,24 @@ const KILL_RETRY_MS: Millis = 10_000;
 /// pkg/kubelet/kuberuntime, minimumGracePeriodInSeconds).
 const GRACE_MS_MIN: Millis = 2_000;
 
-/// The pod's restart policy.
+/// The restart policy of a pod or a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestartPolicy {
     Always,
     OnFailure,
     Never,
+}
+
+impl RestartPolicy {
+    /// Returns `None` for an unset policy.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        match text {
+            "Always" => Some(Self::Always),
+            "OnFailure" => Some(Self::OnFailure),
+            "Never" => Some(Self::Never),
+            _ => None,
+        }
+    }
 }
 
 /// The desired state.
@@ -77,6 +89,8 @@ pub(crate) struct ObservedState {
     pub(crate) may_start: bool,
     /// The pod was failed permanently, regardless of its restart policy.
     pub(crate) evicted: bool,
+    /// A `RestartAllContainers` rule has matched. No container starts until all are killed and reset.
+    pub(crate) restarts_all: bool,
     /// Runs in the monitor that are not the current run of any container.
     pub(crate) strays: Vec<Stray>,
     /// Init containers in their order, then the others.
@@ -106,6 +120,11 @@ pub(crate) struct Stray {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Container {
     pub(crate) role: Role,
+    /// Overrides the pod's policy.
+    pub(crate) policy: Option<RestartPolicy>,
+    /// A restart rule applies to the last exit, and overrides both policies.
+    pub(crate) restarts_by_rule: bool,
+    /// The state of its own image or, once that is present, of the first volume image that it lacks.
     pub(crate) image: Image,
     pub(crate) state: State,
     /// The grace period, if the container must stop while its pod continues: its image changed, or its liveness probe failed.
@@ -147,12 +166,17 @@ impl Container {
 
     /// Whether the container restarts after a successful (`ok`) or failed exit.
     pub(crate) fn should_restart(&self, restart: RestartPolicy, ok: bool) -> bool {
-        match (self.role, restart) {
-            (Role::Sidecar, _) => true,
-            (Role::Ephemeral, _) | (Role::Init, RestartPolicy::Never) => false,
-            (Role::Init, _) => !ok,
-            (Role::Main, restart) => policy_restarts(restart, ok),
+        let restarts = self.restarts_by_rule || policy_restarts(self.policy.unwrap_or(restart), ok);
+        match self.role {
+            Role::Sidecar => true,
+            Role::Ephemeral => false,
+            Role::Init => restarts && !ok,
+            Role::Main => restarts,
         }
+    }
+
+    fn has_current_run(&self) -> bool {
+        matches!(self.state, State::Running { .. } | State::Ended)
     }
 
     /// Whether the following containers may start.
@@ -189,7 +213,7 @@ pub(crate) enum Image {
 /// The lifecycle state of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
-    /// It has not run. An init container has not run in this sandbox.
+    /// It has not run. An init container has not run in this sandbox. `ResetContainers` restores this state.
     New {
         retry_at: Option<Millis>,
     },
@@ -256,6 +280,8 @@ pub(crate) enum Step {
     Kill(usize),
     /// Records a container's termination and removes the run's remains.
     Collect(usize),
+    /// Completes `RestartAllContainers`: all containers except ephemeral ones become new.
+    ResetContainers,
     KillStray(String),
     RemoveStray(String),
     DetachNetwork,
@@ -341,19 +367,19 @@ pub(crate) fn final_result(restart: RestartPolicy, observed: &ObservedState) -> 
             .filter(move |container| container.role == role)
     };
     let failed_init = of(Role::Init).any(|container| {
-        matches!(container.state, State::Finished { ok: false, .. }) && restart == RestartPolicy::Never
+        matches!(container.state, State::Finished { ok: false, .. })
+            && !container.should_restart(restart, false)
     });
-    let main_started = of(Role::Main).any(|container| !matches!(container.state, State::New { .. }));
-    if failed_init && !main_started {
-        return Some(false);
-    }
     let ends: Option<Vec<bool>> = of(Role::Main)
         .map(|container| match container.state {
-            State::Finished { ok, .. } if !policy_restarts(restart, ok) => Some(ok),
+            State::Finished { ok, .. } if !container.should_restart(restart, ok) => Some(ok),
             _ => None,
         })
         .collect();
-    Some(ends?.into_iter().all(|ok| ok))
+    match ends {
+        Some(ends) => Some(ends.into_iter().all(|ok| ok)),
+        None => (failed_init && !of(Role::Main).any(Container::has_current_run)).then_some(false),
+    }
 }
 
 fn policy_restarts(restart: RestartPolicy, ok: bool) -> bool {
@@ -379,10 +405,7 @@ impl EarliestWakeup {
 }
 
 fn has_runs(observed: &ObservedState) -> bool {
-    let containers = observed
-        .containers
-        .iter()
-        .any(|container| matches!(container.state, State::Running { .. } | State::Ended));
+    let containers = observed.containers.iter().any(Container::has_current_run);
     containers || !observed.strays.is_empty()
 }
 
@@ -417,6 +440,13 @@ fn plan_startup(
 ) -> NextAction {
     if observed.sandbox == Sandbox::Dead {
         return NextAction::Do(Step::CleanUp);
+    }
+    if observed.restarts_all {
+        let mut containers = observed.containers.iter();
+        return match containers.any(|one| one.role != Role::Ephemeral && one.has_current_run()) {
+            true => wait.into_wait_action(),
+            false => NextAction::Do(Step::ResetContainers),
+        };
     }
     if !observed.slot {
         return NextAction::Do(Step::AllocateSlot);

@@ -263,7 +263,9 @@ impl Diagnoser<'_> {
                 message.push_str(&format!("; next try in {}", format_duration(left)));
             }
             let severity = match waiting.reason.as_str() {
-                "" | "ContainerCreating" | "PodInitializing" | "Pulling" => Severity::Waiting,
+                "" | "ContainerCreating" | "PodInitializing" | "Pulling" | "RestartingAllContainers" => {
+                    Severity::Waiting
+                }
                 _ => Severity::Error,
             };
             let reason = non_empty_or(&waiting.reason, "Waiting");
@@ -429,6 +431,8 @@ fn config_hint(message: &str) -> &'static str {
         "create the Secret in the pod's namespace, or correct its name"
     } else if message.starts_with("couldn't find key") || message.contains("references non-existent key") {
         "add the key to that object, correct the key's name, or set optional: true"
+    } else if message.starts_with("fileKeyRef ") {
+        "an init container must write the variable to that file as NAME='value'"
     } else if message.contains("runAsNonRoot") {
         "set securityContext.runAsUser to a user other than 0, or remove runAsNonRoot"
     } else if message.starts_with("no command specified") {

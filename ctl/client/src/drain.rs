@@ -245,6 +245,7 @@ fn blocking_reason(pod: &Object, options: &Options) -> Option<String> {
             Source::EmptyDir(_) => true,
             Source::HostPath(_)
             | Source::Csi(_)
+            | Source::Image(_)
             | Source::Nfs(_)
             | Source::ConfigMap(_)
             | Source::Secret(_)

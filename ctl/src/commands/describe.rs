@@ -10,7 +10,8 @@ use model::kinds::{node, pod};
 use model::{Kind, object, write};
 use proto::v1::object::Object as Any;
 use proto::v1::{
-    Condition, Container, ContainerState, ContainerStatus, Event, Object, Pod, PolicyRule, RoleRef, Subject,
+    Condition, Container, ContainerState, ContainerStatus, Event, Object, Pod, PodSpec, PolicyRule, RoleRef,
+    Subject,
 };
 use rpc::v1::{ContainerEnd, PodRef};
 
@@ -318,6 +319,7 @@ async fn print_pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(),
     print_containers(
         out,
         "Init containers",
+        &spec,
         &spec.init_containers,
         &status.init_container_statuses,
         &ends,
@@ -325,6 +327,7 @@ async fn print_pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(),
     print_containers(
         out,
         "Containers",
+        &spec,
         &spec.containers,
         &status.container_statuses,
         &ends,
@@ -333,6 +336,7 @@ async fn print_pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(),
         print_containers(
             out,
             "Ephemeral containers",
+            &spec,
             &spec.ephemeral_containers,
             &status.ephemeral_container_statuses,
             &ends,
@@ -362,6 +366,7 @@ fn print_conditions(out: &mut Output, conditions: &[Condition]) -> Result<(), Ct
 fn print_containers(
     out: &mut Output,
     title: &str,
+    spec: &PodSpec,
     containers: &[Container],
     statuses: &[ContainerStatus],
     ends: &[ContainerEnd],
@@ -392,8 +397,20 @@ fn print_containers(
             print_container_field(out, "Limits", &words(&resources.limits))?;
             print_container_field(out, "Requests", &words(&resources.requests))?;
         }
+        print_container_field(out, "Restart", &container.restart_policy)?;
+        for rule in &container.restart_policy_rules {
+            let codes = rule.exit_codes.clone().unwrap_or_default();
+            let text = format!(
+                "{} on exit codes {} {:?}",
+                rule.action, codes.operator, codes.values
+            );
+            print_container_field(out, "Restart rule", &text)?;
+        }
         for mount in &container.volume_mounts {
-            let access = if mount.read_only { "ro" } else { "rw" };
+            let access = match model::pod_spec::image::volumes(spec).find(|(name, _)| *name == mount.name) {
+                Some((_, image)) => format!("ro, image {}", image.reference),
+                None => if mount.read_only { "ro" } else { "rw" }.to_owned(),
+            };
             print_container_field(
                 out,
                 "Mount",

@@ -432,7 +432,9 @@ fn visit_references(spec: &mut PodSpec, visit: &mut Visitor) {
                     visit(Kind::ConfigMap, &mut it.name, it.optional)
                 }
                 env_var_source::Source::SecretKeyRef(it) => visit(Kind::Secret, &mut it.name, it.optional),
-                env_var_source::Source::FieldRef(_) | env_var_source::Source::ResourceFieldRef(_) => {}
+                env_var_source::Source::FieldRef(_)
+                | env_var_source::Source::FileKeyRef(_)
+                | env_var_source::Source::ResourceFieldRef(_) => {}
             }
         }
         for source in container
@@ -474,6 +476,7 @@ fn visit_volume(source: &mut volume::Source, visit: &mut Visitor) {
         volume::Source::EmptyDir(_)
         | volume::Source::HostPath(_)
         | volume::Source::Csi(_)
+        | volume::Source::Image(_)
         | volume::Source::Nfs(_)
         | volume::Source::DownwardApi(_)
         | volume::Source::PersistentVolumeClaim(_)

@@ -9,7 +9,7 @@ use proto::v1::{
 
 use crate::kinds::{each, persistent_volume_claim, secret};
 use crate::object;
-use crate::pod_spec::{extended_resources, image, resize};
+use crate::pod_spec::{extended_resources, image, resize, restart};
 use crate::rules::KindRules;
 
 /// The default namespace.
@@ -87,6 +87,7 @@ fn set_if_zero(field: &mut i32, default: i32) {
 /// Applies defaults to a pod spec.
 pub fn default_pod_spec(spec: &mut PodSpec) {
     set_if_empty(&mut spec.restart_policy, "Always");
+    restart::remove_redundant_policies(spec);
     let grace = spec.termination_grace_period_seconds.get_or_insert(GRACE_SECONDS);
     if *grace < 0 {
         *grace = 1; // Kubernetes, pkg/api/pod/warnings.go: a negative value is treated as 1
@@ -117,6 +118,13 @@ pub fn default_pod_spec(spec: &mut PodSpec) {
                 {
                     persistent_volume_claim::default_spec(claim.metadata.as_ref(), spec);
                 }
+                continue;
+            }
+            volume::Source::Image(source) => {
+                set_if_empty(
+                    &mut source.pull_policy,
+                    image::default_pull_policy(&source.reference),
+                );
                 continue;
             }
             volume::Source::EmptyDir(_)
@@ -222,6 +230,9 @@ fn default_container(container: &mut Container, host_network: bool) {
     for source in sources.filter_map(|from| from.source.as_mut()) {
         match source {
             env_var_source::Source::FieldRef(field) => set_if_empty(&mut field.api_version, "v1"),
+            env_var_source::Source::FileKeyRef(file) => {
+                file.optional.get_or_insert(false);
+            }
             env_var_source::Source::ConfigMapKeyRef(_)
             | env_var_source::Source::SecretKeyRef(_)
             | env_var_source::Source::ResourceFieldRef(_) => {}

@@ -1,6 +1,6 @@
 //! Pod Security Standards: the three levels, the namespace labels that select them, and the evaluation of a pod.
 //!
-//! The rules and their wording follow k8s.io/pod-security-admission (`api/helpers.go`, `policy/`) as of Kubernetes 1.34, the
+//! The rules and their wording follow k8s.io/pod-security-admission (`api/helpers.go`, `policy/`) as of Kubernetes 1.36, the
 //! version that the API reports. Pods are evaluated after defaulting, so the checks see the settings that a node applies.
 
 mod baseline;
@@ -31,6 +31,8 @@ pub const DEFAULT_LEVEL: &str = "pod-security.bulkhead.io/default-level";
 /// The namespace that carries [`DEFAULT_LEVEL`]. It cannot be deleted.
 pub const SETTINGS_NAMESPACE: &str = "kube-system";
 
+/// The minor release from which some checks exempt a pod with `hostUsers: false` (KEP-127).
+const USER_NAMESPACES_SINCE: u32 = 35;
 /// Longest description of violations. It is stored in conditions and events, and it repeats values from the pod.
 const DETAILS_BYTES_MAX: usize = 4 << 10;
 
@@ -72,7 +74,7 @@ impl Level {
 /// The Kubernetes release whose definition of a level applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
-    /// `v1.MINOR`. A release after 1.34 has the rules of 1.34.
+    /// `v1.MINOR`. A release after 1.36 has the rules of 1.36.
     Minor(u32),
     /// `latest`.
     #[default]
@@ -245,6 +247,14 @@ impl<'a> EvaluatedPod<'a> {
             .containers()
             .filter(|container| matches(container.security_context.as_ref().unwrap_or(&empty)));
         found.map(|container| container.name.as_str()).collect()
+    }
+
+    /// Whether the exemptions for a user namespace apply. A client must have written `hostUsers: false`: with the default, the pod may
+    /// still fall back to the host's user namespace.
+    fn is_relaxed(&self) -> bool {
+        self.standard.version.is_at_least(USER_NAMESPACES_SINCE)
+            && self.spec.host_users == Some(false)
+            && self.spec.spellings.iter().any(host_users::is_explicit_false)
     }
 
     /// Whether the level is `restricted` and its version is at least 1.`minor`, so that the checks added in that release apply. Some of

@@ -9,6 +9,7 @@ pub mod pod_resources;
 pub mod references;
 pub mod resize;
 pub mod resource_claims;
+pub mod restart;
 pub mod scheduler;
 pub mod seccomp;
 pub mod sidecar;

@@ -134,6 +134,26 @@ pub(crate) fn create_overlay(
     }
 }
 
+/// Mounts image layers at `target` in the caller's mount namespace, with the owners and the label that a container's root would have.
+/// The mount is read-only, `nosuid` and `nodev`. `upper` and `work` are empty directories: overlayfs needs them for a single layer.
+pub fn mount_read_only_overlay(
+    lowers: &[PathBuf],
+    upper: &Path,
+    work: &Path,
+    users: Option<(BorrowedFd<'_>, IdRange)>,
+    label: Option<&str>,
+    target: &Path,
+) -> Result<(), StartError> {
+    let users = users.map(|(namespace, range)| (namespace, Some(range)));
+    let (tree, _layers) = create_overlay(lowers, upper, work, users, label)?;
+    let change = AttributeChange {
+        set: mount::MOUNT_ATTR_RDONLY | mount::MOUNT_ATTR_NOSUID | mount::MOUNT_ATTR_NODEV,
+        ..AttributeChange::default()
+    };
+    mount::set_attributes(tree.as_fd(), change, false).map_err(host_error("make the overlay read-only"))?;
+    mount::attach_at(tree.as_fd(), &c_path(target)?).map_err(path_error("mount the overlay on", target))
+}
+
 /// The way in which the files of the layers get owners in the container's user namespace.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LayerMapping {

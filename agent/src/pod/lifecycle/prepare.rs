@@ -93,7 +93,14 @@ impl Actor {
         if let Some(message) = self.check_fallback(container) {
             return unmade("CreateContainerConfigError", message);
         }
-        let lowers = match self.lower_layers(container, image).await? {
+        if let Err(message) = self.mount_image_volumes(container).await {
+            return unmade("CreateContainerError", message);
+        }
+        let needs_copy = self
+            .live
+            .get(&container.name)
+            .is_some_and(|live| live.needs_shifted_layers);
+        let lowers = match self.lower_layers(image, needs_copy).await? {
             Ok(lowers) => lowers,
             Err(message) => return unmade("CreateContainerError", message),
         };
@@ -139,20 +146,17 @@ impl Actor {
     }
 
     /// The image's layers, or copies owned by the pod's ids if the kernel cannot idmap them.
-    async fn lower_layers(
+    /// `refused` selects full copies, after the kernel has rejected a mount.
+    pub(super) async fn lower_layers(
         &self,
-        container: &Container,
         image: &Arc<Image>,
+        refused: bool,
     ) -> Result<Result<Vec<PathBuf>, String>, StepError> {
         if let Some(ids) = self.slot.and_then(|slot| slot.ids)
             && let Some(reason) = image::check_id_range(image, ids.count)
         {
             return Ok(Err(reason));
         }
-        let refused = self
-            .live
-            .get(&container.name)
-            .is_some_and(|live| live.needs_shifted_layers);
         let shifted = refused || !self.node.idmapped_mounts;
         let Some(ids) = self.slot.and_then(|slot| slot.ids).filter(|_| shifted) else {
             return Ok(Ok(image.layers.clone()));
@@ -193,7 +197,7 @@ impl Actor {
         let domain = hostname_dns::domain(node.cluster.borrow().as_ref());
         let default_profile = crate::apparmor::ensure_loaded(&node.settings.config_dir).await;
         let target = self.target_pid(&container);
-        blocking(move || {
+        self.access_volumes(move || {
             let build = RunBuilder {
                 settings: &node.settings,
                 node_name: &node.name,

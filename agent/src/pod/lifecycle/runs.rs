@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use model::pod_spec::sidecar;
+use model::pod_spec::{restart, sidecar};
 use proto::v1::Container;
 use runtime::monitor::NEEDS_COPY;
 use runtime::monitor::protocol::{ContainerState, Evidence, Exit, PodState};
 use runtime::seccomp::DEFAULT_EDITION;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::execute::{blocking, step_error};
 use super::fence;
@@ -18,11 +17,10 @@ use super::termination_message;
 use crate::kubelet_logs;
 use crate::pod::actor::{Actor, Monitor, StepError, now};
 use crate::pod::files;
-use crate::pod::image::{self, ImageLookup, ImageState};
+use crate::pod::image::{self, ImageState};
 use crate::pod::isolation;
 use crate::pod::monitor::MonitorError;
 use crate::pod::oci::container;
-use crate::pod::pull_secrets;
 use crate::pod::state::record::{self, Run, Termination};
 use agent_image::Image;
 
@@ -47,49 +45,6 @@ impl Actor {
     pub(crate) fn record_event(&self, kind: &str, reason: &str, message: String) {
         if let Some(pod) = &self.pod {
             self.node.events.record(pod, kind, reason, message);
-        }
-    }
-
-    /// Finds a container's image on the node, or starts pulling it in the background.
-    pub(crate) fn fetch_image(&mut self, index: usize) {
-        let (Some(pod), Ok(container)) = (self.pod.clone(), self.container_at(index)) else {
-            return;
-        };
-        let found = image::look_up(&self.node, &pod, &container.image, &container.image_pull_policy);
-        let live = self.live.entry(container.name.clone()).or_default();
-        match found {
-            ImageLookup::Present(image) => {
-                live.pull_backoff.reset();
-                live.image = ImageState::Present(Arc::new(*image));
-            }
-            ImageLookup::Failed(failure) => {
-                live.pull_backoff.record_failure(now());
-                let (reason, message) = (failure.reason, failure.message.clone());
-                live.image = ImageState::Failed(failure);
-                self.record_event("Warning", "Failed", message);
-                self.record_event("Warning", "Failed", format!("Error: {reason}"));
-            }
-            ImageLookup::Pull => {
-                let (credentials, problems) = pull_secrets::collect(&pod, &self.configs);
-                if !problems.is_empty() {
-                    let problems = problems.join("; ");
-                    let message = format!(
-                        "Unable to retrieve some image pull secrets ({problems}); attempting to pull the image may not succeed."
-                    );
-                    self.node
-                        .events
-                        .record(&pod, "Warning", "FailedToRetrieveImagePullSecret", message);
-                }
-                let (node, arrivals) = (Arc::clone(&self.node), self.pull_results.0.clone());
-                let (name, reference) = (container.name.clone(), container.image.clone());
-                let task = tokio::spawn(async move {
-                    let result = image::pull(&node, &pod, &reference, &credentials).await;
-                    // The receiver is dropped when the actor exits, and the result is then not needed.
-                    drop(arrivals.send((name, reference, result)).await);
-                });
-                let _task = AbortOnDropHandle::new(task);
-                live.image = ImageState::Pulling { _task };
-            }
         }
     }
 
@@ -274,9 +229,7 @@ impl Actor {
         self.diagnose_termination(&container.name, &mut end, Some(evidence))
             .await?;
         reset_runtime_state(runtime_state_of(self, container));
-        self.record
-            .container(&container.name)
-            .record_termination(end, now());
+        self.record_termination(container, end);
         self.record_termination_events(container);
         self.save_record().await?;
         self.remove_run(&id).await
@@ -290,6 +243,7 @@ impl Actor {
         live.create_error = Some((reason.to_owned(), message));
         // Garbage collection may have removed the image's layers since the lookup.
         live.image = ImageState::Needed;
+        self.observe_image_volumes(container);
     }
 
     pub(crate) async fn remove_stray(&mut self, id: &str) -> Result<(), StepError> {
@@ -356,11 +310,13 @@ impl Actor {
         let spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
         // A container that the agent stopped must not count as succeeded if its pod continues and would retry a failure, or if it was never
         // reported as running because its postStart hook failed.
-        let is_tried_again = spec.is_some_and(|spec| spec.restart_policy == "OnFailure");
+        let is_tried_again =
+            spec.is_some_and(|spec| restart::effective_policy(spec, &container) == "OnFailure");
+        let is_init = self.containers.get(index).is_some_and(|(init, _)| *init);
         if run.stop.is_some()
             && self.record.stop_ms.is_none()
             && (is_tried_again || run.post_start_failure().is_some())
-            && !sidecar::is_sidecar(&container)
+            && !(is_init && sidecar::is_sidecar(&container))
         {
             end = mark_stopped_early(end);
         }
@@ -371,7 +327,7 @@ impl Actor {
             .run_state(&id)
             .and_then(|run| run.exit.as_ref()?.evidence.as_deref().cloned());
         self.diagnose_termination(&name, &mut end, evidence).await?;
-        self.record.container(&name).record_termination(end, now());
+        self.record_termination(&container, end);
         // Reset the runtime state before saving, because this step is not repeated if saving the record fails.
         reset_runtime_state(runtime_state_of(self, &container));
         // Save the termination before the monitor discards it.
@@ -403,9 +359,14 @@ impl Actor {
             let message = format!("Container {}: {}", container.name, fence::TERMINATED_MESSAGE);
             self.record_event("Warning", fence::FENCED, message);
         }
-        let never = policy.is_some_and(|spec| spec.restart_policy == "Never");
-        let failed = record.last_termination().is_some_and(|end| end.code != 0);
-        if failed && !never && self.record.terminating_since().is_none() && record.backoff.delay_ms > 0 {
+        let never = policy.is_some_and(|spec| restart::effective_policy(spec, container) == "Never");
+        let is_retried = |end: &Termination| {
+            end.code != 0 && (!never || restart::find_action(container, end.code).is_some())
+        };
+        if record.last_termination().is_some_and(is_retried)
+            && self.record.terminating_since().is_none()
+            && record.backoff.delay_ms > 0
+        {
             let message = format!(
                 "Back-off {}s restarting failed container {}",
                 record.backoff.delay_ms / 1_000,

@@ -24,6 +24,7 @@ use self::file_system::{create_overlay_dirs, create_working_dir, merge_mounts, s
 use self::node_facts::{memory_bytes, node_devices, own_oom_score_adj, own_open_files_limit};
 use super::apparmor::ProfileInputs;
 use super::env::{self, EnvError, EnvSources};
+use super::env_files::EnvFiles;
 use super::hostname_dns::PodHostname;
 use super::resources::{self, ResourceError};
 use super::rlimits;
@@ -165,6 +166,7 @@ impl RunBuilder<'_> {
         let sources = EnvSources {
             pod: self.pod,
             configs: self.configs,
+            files: EnvFiles::read(&self.paths.volumes(), self.container),
             service_variables: &links.variables,
             host_ip,
             pod_ip,

@@ -7,6 +7,7 @@ use proto::v1::env_var_source::Source;
 use proto::v1::{Container, EnvVarSource, ObjectMeta, Pod, PodSpec, env_from_source};
 
 use super::downward;
+use super::env_files::EnvFiles;
 use crate::configs::{Configs, NotText};
 use crate::node_status::ResourceAmounts;
 use agent_image::ImageConfig;
@@ -34,6 +35,12 @@ pub(crate) enum EnvError {
         key: String,
         namespace: String,
         name: String,
+    },
+    #[error("fileKeyRef `{path}` in volume {volume}: {reason}")]
+    File {
+        volume: String,
+        path: String,
+        reason: String,
     },
     #[error("fieldPath `{path}` is not supported")]
     Field { path: String },
@@ -68,6 +75,7 @@ impl ExpansionBudget {
 pub(crate) struct EnvSources<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) configs: &'a Configs,
+    pub(crate) files: EnvFiles,
     /// The Service environment variables. The container's own variables override them.
     pub(crate) service_variables: &'a BTreeMap<String, String>,
     pub(crate) host_ip: String,
@@ -181,6 +189,13 @@ fn resolve_reference(
     let (kind, name, key, optional) = match &from.source {
         Some(Source::ConfigMapKeyRef(it)) => (Kind::ConfigMap, &it.name, &it.key, it.optional),
         Some(Source::SecretKeyRef(it)) => (Kind::Secret, &it.name, &it.key, it.optional),
+        Some(Source::FileKeyRef(it)) => {
+            return sources.files.get(it).map_err(|reason| EnvError::File {
+                volume: it.volume_name.clone(),
+                path: it.path.clone(),
+                reason,
+            });
+        }
         Some(Source::FieldRef(it)) => return resolve_field(&it.field_path, sources).map(Some),
         Some(Source::ResourceFieldRef(it)) => {
             let default = PodSpec::default();

@@ -38,11 +38,7 @@ pub(crate) fn shares_process_namespace(spec: &PodSpec) -> bool {
 }
 
 pub(crate) fn restart_policy(spec: &PodSpec) -> RestartPolicy {
-    match spec.restart_policy.as_str() {
-        "Never" => RestartPolicy::Never,
-        "OnFailure" => RestartPolicy::OnFailure,
-        _ => RestartPolicy::Always,
-    }
+    RestartPolicy::parse(&spec.restart_policy).unwrap_or(RestartPolicy::Always)
 }
 
 /// The pod's default termination grace period.

@@ -76,6 +76,7 @@ mod tests {
         let sources = EnvSources {
             pod: &Pod::default(),
             configs: &Configs::default(),
+            files: Default::default(),
             service_variables: &BTreeMap::from([("DB_SERVICE_PORT".to_owned(), "5432".to_owned())]),
             host_ip: String::new(),
             pod_ip: String::new(),

@@ -29,6 +29,8 @@ pub(super) fn plan_containers(
                 let pod = wanted.earliest_stop().map(|stop| stop.grace);
                 let pod = pod.or(ends_with_pod.then_some(wanted.grace));
                 let grace = match (pod, container.must_stop) {
+                    // KEP-5532: this restart has no grace period and runs no preStop hook.
+                    (None, _) if observed.restarts_all && container.role != Role::Ephemeral => Some(0),
                     (Some(pod), Some(own)) => Some(pod.min(own)),
                     (pod, own) => pod.or(own),
                 };

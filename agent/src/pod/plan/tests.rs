@@ -9,6 +9,8 @@ use crate::pod::actor::steps_max;
 fn container(init: bool) -> Container {
     Container {
         role: if init { Role::Init } else { Role::Main },
+        policy: None,
+        restarts_by_rule: false,
         image: Image::Needed,
         state: State::New { retry_at: None },
         must_stop: None,
@@ -31,6 +33,7 @@ pub(super) fn pod(init: usize, main: usize) -> ObservedState {
         container_retry_at: None,
         may_start: true,
         evicted: false,
+        restarts_all: false,
         strays: Vec::new(),
         containers: containers.collect(),
     }
@@ -131,6 +134,21 @@ pub(super) fn apply(observed: &mut ObservedState, step: &Step, now: Millis) {
             let container = &mut observed.containers[*index];
             container.must_stop = None;
             (container.post_start, container.pre_stop) = (Hook::Done, Hook::Done);
+        }
+        Step::ResetContainers => {
+            observed.restarts_all = false;
+            for container in observed
+                .containers
+                .iter_mut()
+                .filter(|one| one.role != Role::Ephemeral)
+            {
+                assert!(
+                    !container.has_current_run(),
+                    "all containers exit before the reset"
+                );
+                container.state = State::New { retry_at: None };
+                (container.has_started, container.restarts_by_rule) = (false, false);
+            }
         }
         Step::KillStray(id) => {
             for stray in observed.strays.iter_mut().filter(|stray| stray.id == *id) {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use base::error_chain;
-use model::pod_spec::sidecar;
+use model::pod_spec::{restart, sidecar};
 use proto::Message;
 use proto::v1::{Container, Pod};
 use runtime::monitor::SPEC_FILE;
@@ -25,7 +25,7 @@ use crate::pod::lifecycle::fence;
 use crate::pod::lifecycle::hook::{self, HookKind};
 use crate::pod::monitor::{self, MonitorError};
 use crate::pod::oci::{container, downward, selinux};
-use crate::pod::plan::{self, DesiredState, Hook, Image, ObservedState, Role, State, Stopping, Stray};
+use crate::pod::plan::{self, DesiredState, Hook, ObservedState, Role, State, Stopping, Stray};
 use crate::pod::probe;
 use crate::pod::volume::PodVolumes;
 
@@ -50,6 +50,9 @@ impl Actor {
             if let Some(pod) = pod.filter(|pod| pod.metadata.is_some()) {
                 self.set_pod(Arc::new(pod));
             }
+        }
+        for (_, container) in self.containers().iter() {
+            self.observe_image_volumes(container);
         }
         self.has_network_entries = self.slot.is_some_and(|slot| slot.address.is_some());
         let path = self.paths.monitor.join(SPEC_FILE);
@@ -342,19 +345,12 @@ impl Actor {
                 }
             }
             None => match record.last_termination() {
+                _ if record.is_reset && self.record.terminating_since().is_none() => State::New { retry_at },
                 Some(end) if record.in_sandbox || !init => State::Finished {
                     ok: end.code == 0,
                     retry_at,
                 },
                 _ => State::New { retry_at },
-            },
-        };
-        let image = match live.map(|live| (&live.image, &live.pull_backoff)) {
-            None | Some((ImageState::Needed, _)) => Image::Needed,
-            Some((ImageState::Pulling { .. }, _)) => Image::Pulling,
-            Some((ImageState::Present(_), _)) => Image::Present,
-            Some((ImageState::Failed(_), pull)) => Image::Failed {
-                retry_at: pull.waits_until(now_ms).unwrap_or(now_ms),
             },
         };
         let hook = |when| match &record.current {
@@ -368,7 +364,9 @@ impl Actor {
                 false if self.is_ephemeral(&container.name) => Role::Ephemeral,
                 false => Role::Main,
             },
-            image,
+            policy: plan::RestartPolicy::parse(&container.restart_policy),
+            restarts_by_rule: self.restarts_by_rule(container, record),
+            image: self.observe_images(container, now_ms),
             state,
             must_stop,
             has_started: record.has_started,
@@ -430,6 +428,7 @@ impl Actor {
         };
         let mut status = status::build_status(&facts, &mut self.record);
         self.add_resize_status(&mut status, now_ms);
+        self.add_restart_condition(&mut status, now_ms);
         self.send_report(status);
     }
 
@@ -469,15 +468,19 @@ impl Actor {
         {
             return status::CurrentState::Terminated(end.clone());
         }
-        let live = self.live.get(&container.name);
-        if let Some(live) = live {
-            if let ImageState::Failed(failure) = &live.image {
-                let (reason, message) = image::waiting_reason(&container.image, failure, &live.pull_backoff);
-                return waits(&reason, message, Some(live.pull_backoff.retry_at_ms));
-            }
-            if let Some((reason, message)) = &live.create_error {
-                return waits(reason, message.clone(), Some(live.create_backoff.retry_at_ms));
-            }
+        if let Some(cause) = &self.record.restart_all_cause {
+            return waits(restart::RESTARTING_REASON, cause.clone(), None);
+        }
+        if let Some((reference, Some(live))) = self.find_missing_image(container)
+            && let ImageState::Failed(failure) = &live.image
+        {
+            let (reason, message) = image::waiting_reason(reference, failure, &live.pull_backoff);
+            return waits(&reason, message, Some(live.pull_backoff.retry_at_ms));
+        }
+        if let Some(live) = self.live.get(&container.name)
+            && let Some((reason, message)) = &live.create_error
+        {
+            return waits(reason, message.clone(), Some(live.create_backoff.retry_at_ms));
         }
         if seen.role == Role::Main && !initialized {
             return waits("PodInitializing", self.last_error_message(), None);
@@ -489,7 +492,9 @@ impl Actor {
         let has_network = self.attached || self.slot.is_some_and(|slot| slot.address.is_none());
         let is_set_up = matches!(self.monitor, Monitor::Up { .. }) && has_network && self.volumes_ready;
         let has_setup_failed = !is_set_up && self.last_error.is_some();
-        if matches!(seen.state, State::Finished { .. }) && record.backoff.delay_ms > 0 && !has_setup_failed {
+        let has_exited = matches!(seen.state, State::Finished { .. })
+            || record.is_reset && matches!(seen.state, State::New { retry_at: Some(_) });
+        if has_exited && record.backoff.delay_ms > 0 && !has_setup_failed {
             let message = back_off_message(record.backoff.delay_ms, record.backoff.retry_at_ms);
             return waits("CrashLoopBackOff", message, Some(record.backoff.retry_at_ms));
         }

@@ -44,6 +44,9 @@ pub(crate) struct PodRecord {
     /// The CPU and memory that this node has allocated to the containers. They may differ from the desired amounts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) allotted: Option<Sizes>,
+    /// The same for the pod-level resources.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) allotted_pod_level: Option<crate::pod::allocation::Size>,
     /// A resize has been requested at least once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) resized: bool,
@@ -56,6 +59,9 @@ pub(crate) struct PodRecord {
     /// The pod's copies of layers have only metadata. A monitor that an earlier release started cannot mount those.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) shares_layer_contents: bool,
+    /// Describes the exit that matched a `RestartAllContainers` rule, until all containers have been killed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restart_all_cause: Option<String>,
     /// The wall-clock and monotonic times of the last pass.
     #[serde(skip)]
     pub(crate) looked: Option<(i64, Instant)>,
@@ -96,6 +102,9 @@ pub(crate) struct ContainerRecord {
     pub(crate) in_sandbox: bool,
     /// For a sidecar: it has started at least once in the current sandbox.
     pub(crate) has_started: bool,
+    /// The container must run again, regardless of its last termination and its restart policy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_reset: bool,
     /// The delay before the next start.
     pub(crate) backoff: Backoff,
     /// In seccomp audit mode: the counts of the unlisted system calls of all terminated runs.
@@ -173,7 +182,7 @@ pub(crate) struct Termination {
     pub(crate) number: u32,
     pub(crate) code: i32,
     pub(crate) signal: Option<i32>,
-    /// One of Completed, Error, OOMKilled, StartError, ContainerStatusUnknown and Fenced.
+    /// One of Completed, Error, OOMKilled, StartError, ContainerStatusUnknown, RestartingAllContainers and Fenced.
     pub(crate) reason: String,
     pub(crate) message: String,
     pub(crate) started_ms: i64,
@@ -271,6 +280,7 @@ impl ContainerRecord {
         let stop = self.current.take().and_then(|run| run.stop);
         self.next = self.next.max(end.number.saturating_add(1));
         self.in_sandbox = true;
+        self.is_reset = false;
         // The container did not fail by itself.
         if stop.is_some_and(|stop| stop.replaced) || end.reason == fence::FENCED {
             self.backoff.reset();

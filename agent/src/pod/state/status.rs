@@ -96,7 +96,7 @@ pub(crate) fn build_status(facts: &StatusInputs<'_>, record: &mut PodRecord) -> 
     let evicted = record.evicted.clone().filter(|_| gone);
     let phase = match evicted {
         Some(_) => "Failed".to_owned(),
-        None => phase(&all, facts.restart),
+        None => phase(&all, spec, facts.restart),
     };
     let mut conditions = conditions(facts, &phase, &all);
     // A Job uses this condition to recognize a pod that was not at fault.
@@ -132,6 +132,8 @@ pub(crate) fn build_status(facts: &StatusInputs<'_>, record: &mut PodRecord) -> 
         container_statuses: main,
         ephemeral_container_statuses: ephemeral,
         nominated_node_name: String::new(),
+        resources: None,
+        allocated_resources: Default::default(),
         // The controller derives the QoS class from the spec.
         qos_class: String::new(),
         observed_generation: facts.pod.metadata.as_ref().map_or(0, |meta| meta.generation),
@@ -330,13 +332,20 @@ impl<'a> ContainerStatuses<'a> {
 
 /// Computes the phase as Kubernetes does ("Pod Lifecycle", getPhase of the kubelet). A sidecar's exit code is ignored, but while a
 /// sidecar runs, its pod has not terminated and keeps its resources.
-fn phase(all: &ContainerStatuses<'_>, restart: RestartPolicy) -> String {
+fn phase(all: &ContainerStatuses<'_>, spec: &PodSpec, restart: RestartPolicy) -> String {
     let main = all.main;
     let serves = all.with_role(Role::Sidecar).any(is_running);
     let failed_init = all
-        .with_role(Role::Init)
-        .any(|status| exit_code(status).is_some_and(|code| code != 0));
-    if failed_init && restart == RestartPolicy::Never && !serves {
+        .init
+        .iter()
+        .zip(&spec.init_containers)
+        .any(|((status, fact), container)| {
+            let policy = RestartPolicy::parse(&container.restart_policy).unwrap_or(restart);
+            fact.role == Role::Init
+                && policy == RestartPolicy::Never
+                && exit_code(status).is_some_and(|code| code != 0)
+        });
+    if failed_init && !serves {
         return "Failed".into();
     }
     let has_run = |status: &ContainerStatus| status.last_state.is_some();

@@ -92,7 +92,9 @@ fn is_usable(volume: &Volume, uses: &BTreeSet<VolumeUse<'_>>, paths: &Paths) -> 
             Err(VolumeError::NfsNeedsHostUsers | VolumeError::CephNeedsHostUsers) => return Ok(false),
             source => (source?.path, false),
         },
-        VolumeType::EmptyDir(_) | VolumeType::Config | VolumeType::Projected => return Ok(true),
+        VolumeType::EmptyDir(_) | VolumeType::Config | VolumeType::Projected | VolumeType::Image => {
+            return Ok(true);
+        }
     };
     let works = |mount: &VolumeUse<'_>| -> io::Result<bool> {
         let (source, is_exact) = mount.open_source(&root)?;

@@ -57,8 +57,7 @@ impl ImageIndex {
         let Some(spec) = template.spec().filter(|_| !self.0.is_empty()) else {
             return bonuses;
         };
-        let containers = spec.containers.iter().chain(&spec.init_containers);
-        let mut names: Vec<String> = containers.filter_map(|it| image::normalize(&it.image)).collect();
+        let mut names: Vec<String> = image::references(spec).filter_map(image::normalize).collect();
         names.sort_unstable();
         names.dedup();
         let all = names.iter().filter_map(|name| self.0.get(name));

@@ -20,7 +20,7 @@ const RESPELLED: [(&str, &[&str]); 20] = [
     ("ConfigMapEnvSource", &["optional"]),
     ("ConfigMapKeySelector", &["optional"]),
     ("ConfigMapVolumeSource", &["optional"]),
-    ("Container", &["resizePolicy"]),
+    ("Container", &["resizePolicy", "restartPolicy"]),
     ("ContainerPort", &["hostPort"]),
     ("DaemonSetUpdateStrategy", &["rollingUpdate"]),
     ("JobSpec", &["parallelism", "completions", "backoffLimit"]),

@@ -462,7 +462,30 @@ fn only_unknown_fields_are_dropped_on_request() {
     let parsed = parse(Kind::Deployment, &typo, options).unwrap();
     assert_eq!(parsed.dropped, ["spec.template.spec.containers[0].imge"]);
     assert!(from_json(Kind::Deployment, &typo).is_err());
-    let rules = with_container(json!({ "restartPolicyRules": [{ "action": "Restart" }] }));
-    let refused = parse(Kind::Deployment, &rules, options).unwrap_err();
+    let hook = with_container(json!({ "lifecycle": { "preStop": { "tcpSocket": { "port": 1 } } } }));
+    let refused = parse(Kind::Deployment, &hook, options).unwrap_err();
     assert!(refused.to_string().contains("not supported"), "{refused}");
+}
+
+#[test]
+fn container_policy_that_repeats_the_pods_is_shown_but_not_stored() {
+    let stored = create(&with_container(json!({ "restartPolicy": "Always" })));
+    assert_eq!(
+        shown(&stored, &format!("{SPEC}/containers/0/restartPolicy")),
+        "Always"
+    );
+    assert_eq!(
+        effective(&stored).containers,
+        effective(&legacy(&with_container(json!({})))).containers
+    );
+
+    let pods = &with_container(json!({ "restartPolicy": "Always" }))["spec"]["template"];
+    let live = create(
+        &json!({ "apiVersion": "v1", "kind": "PodTemplate", "metadata": { "name": "t" }, "template": pods }),
+    );
+    let patched = kubectl_patch(
+        &live,
+        &json!({ "template": { "spec": { "restartPolicy": "Never" } } }),
+    );
+    assert_eq!(effective(&patched).containers[0].restart_policy, "Always");
 }

@@ -7,7 +7,8 @@ use proto::v1::{
 };
 
 use super::{
-    EvaluatedPod, Failure, describe_setters, format_names, format_names_with_verb, plural, quoted, restricted,
+    EvaluatedPod, Failure, USER_NAMESPACES_SINCE, describe_setters, format_names, format_names_with_verb,
+    plural, quoted, restricted,
 };
 use crate::annotations::wellknown::APP_ARMOR_PREFIX;
 
@@ -62,7 +63,7 @@ pub(super) fn check(pod: &EvaluatedPod<'_>) -> Vec<Failure> {
         host_ports(pod),
         probe_hosts(pod).filter(|_| pod.standard.version.is_at_least(34)),
         privileged(pod),
-        proc_mount(pod),
+        proc_mount(pod).filter(|_| !pod.is_relaxed() && !pod.is_restricted_since(USER_NAMESPACES_SINCE)),
         se_linux(pod),
         seccomp(pod).filter(|_| !pod.is_restricted_since(restricted::SECCOMP_SINCE)),
         sysctls(pod),
@@ -219,7 +220,7 @@ fn privileged(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     })
 }
 
-fn proc_mount(pod: &EvaluatedPod<'_>) -> Option<Failure> {
+pub(super) fn proc_mount(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let containers = pod.containers_where(|context| context.proc_mount == "Unmasked");
     let containers = describe_setters(false, &containers)?;
     Some(Failure {

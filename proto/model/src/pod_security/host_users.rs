@@ -30,6 +30,7 @@ pub fn may_need_fallback(spec: &PodSpec) -> bool {
             | Source::Ephemeral(_) => true,
             Source::EmptyDir(_)
             | Source::ConfigMap(_)
+            | Source::Image(_)
             | Source::Secret(_)
             | Source::DownwardApi(_)
             | Source::Projected(_) => false,

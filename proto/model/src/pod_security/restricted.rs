@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use proto::v1::volume::Source;
 
-use super::{EvaluatedPod, Failure, baseline, describe_setters, format_names, format_names_with_verb};
+use super::{
+    EvaluatedPod, Failure, USER_NAMESPACES_SINCE, baseline, describe_setters, format_names,
+    format_names_with_verb,
+};
 
 /// The minor release from which this level has its own capability check.
 pub(super) const CAPABILITIES_SINCE: u32 = 22;
@@ -16,9 +19,10 @@ pub(super) fn check(pod: &EvaluatedPod<'_>) -> Vec<Failure> {
     let failures = [
         (8, escalation(pod)),
         (CAPABILITIES_SINCE, capabilities(pod)),
+        (USER_NAMESPACES_SINCE, baseline::proc_mount(pod)),
         (0, volumes(pod)),
-        (0, run_as_non_root(pod)),
-        (23, run_as_user(pod)),
+        (0, run_as_non_root(pod).filter(|_| !pod.is_relaxed())),
+        (23, run_as_user(pod).filter(|_| !pod.is_relaxed())),
         // Defaulting gives every pod a profile, so only an explicit `Unconfined` can fail.
         (SECCOMP_SINCE, baseline::seccomp(pod)),
     ];
@@ -64,6 +68,7 @@ fn volumes(pod: &EvaluatedPod<'_>) -> Option<Failure> {
                 | Source::DownwardApi(_)
                 | Source::EmptyDir(_)
                 | Source::Ephemeral(_)
+                | Source::Image(_)
                 | Source::PersistentVolumeClaim(_)
                 | Source::Projected(_)
                 | Source::Secret(_),

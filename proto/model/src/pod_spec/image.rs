@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use proto::Message;
-use proto::v1::ContainerImage;
+use proto::v1::{ContainerImage, ImageVolumeSource, PodSpec, volume};
 
 use crate::InvalidValue;
 use crate::text::excerpt;
@@ -216,6 +216,27 @@ fn validate_registry(registry: &str) -> Result<(), String> {
         return Err(bad());
     }
     Ok(())
+}
+
+/// Returns the name and the source of each image volume of a pod.
+pub fn volumes(spec: &PodSpec) -> impl Iterator<Item = (&str, &ImageVolumeSource)> {
+    spec.volumes.iter().filter_map(|volume| match &volume.source {
+        Some(volume::Source::Image(source)) => Some((volume.name.as_str(), source)),
+        _ => None,
+    })
+}
+
+/// Returns the image references of a pod's containers and volumes.
+pub fn references(spec: &PodSpec) -> impl Iterator<Item = &str> {
+    let containers = spec
+        .init_containers
+        .iter()
+        .chain(&spec.containers)
+        .chain(&spec.ephemeral_containers);
+    let of_volumes = volumes(spec).map(|(_, source)| source.reference.as_str());
+    containers
+        .map(|container| container.image.as_str())
+        .chain(of_volumes)
 }
 
 /// Returns Kubernetes' default `imagePullPolicy`, which is `Always` for `latest` or no tag, unless there is a digest.

@@ -30,7 +30,9 @@ pub fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
             names.extend(match source {
                 env_var_source::Source::ConfigMapKeyRef(key) => Some((Kind::ConfigMap, &*key.name)),
                 env_var_source::Source::SecretKeyRef(key) => Some((Kind::Secret, &*key.name)),
-                env_var_source::Source::FieldRef(_) | env_var_source::Source::ResourceFieldRef(_) => None,
+                env_var_source::Source::FieldRef(_)
+                | env_var_source::Source::FileKeyRef(_)
+                | env_var_source::Source::ResourceFieldRef(_) => None,
             });
         }
         for source in container.env_from.iter().filter_map(|from| from.source.as_ref()) {
@@ -49,6 +51,7 @@ pub fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
             volume::Source::Csi(_) => {}
             volume::Source::EmptyDir(_)
             | volume::Source::HostPath(_)
+            | volume::Source::Image(_)
             | volume::Source::Nfs(_)
             | volume::Source::DownwardApi(_)
             | volume::Source::PersistentVolumeClaim(_)

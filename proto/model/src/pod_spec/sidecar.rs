@@ -5,7 +5,7 @@ use proto::v1::{Container, PodSpec};
 /// The `restartPolicy` that makes an init container a sidecar.
 pub const ALWAYS: &str = "Always";
 
-/// Whether an init container is a sidecar. Validation rejects any other non-empty `restartPolicy`.
+/// Whether an init container is a sidecar. The result is meaningless for a regular container.
 pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy == ALWAYS
 }

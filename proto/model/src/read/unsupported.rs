@@ -12,12 +12,7 @@ use crate::text::excerpt;
 pub(super) const NOT_SUPPORTED: &str = "not supported yet";
 
 /// Unsupported fields that are lists in Kubernetes, where an empty list has no effect. For any other field a list is an error.
-const LIST_FIELDS: [&str; 4] = [
-    "claims",
-    "finalizers",
-    "resourceClaimStatuses",
-    "restartPolicyRules",
-];
+const LIST_FIELDS: [&str; 3] = ["claims", "finalizers", "resourceClaimStatuses"];
 
 /// Unsupported fields that are mappings. Helm templates render an unset value as `resources: {}`.
 const MAP_FIELDS: [&str; 1] = ["resources"];
@@ -31,12 +26,8 @@ const DEFAULTS: [(&str, &[&str]); 3] = [
 ];
 
 /// The advice for unsupported fields that should be replaced instead of removed.
-const REPLACEMENTS: [(&str, &str); 4] = [
+const REPLACEMENTS: [(&str, &str); 3] = [
     ("resources", "write them in each container"),
-    (
-        "restartPolicy",
-        "set it in the pod's spec, where it applies to all containers",
-    ),
     ("serviceAccount", "write serviceAccountName"),
     (
         "tcpSocket",
@@ -65,8 +56,6 @@ pub(super) struct FieldContext<'a> {
     pub(super) message: &'a str,
     /// The path of the enclosing message.
     pub(super) path: &'a str,
-    /// The pod's restart policy.
-    pub(super) restart_policy: &'a str,
 }
 
 impl FieldContext<'_> {
@@ -88,12 +77,6 @@ pub(super) fn effective_field_name<'n>(entry: &'n Entry, entries: &[Entry], mess
         ("PodSpec", "serviceAccountName") if alias_applies() => "serviceAccount",
         (_, key) => key,
     }
-}
-
-/// Whether a path refers to an init container.
-pub(super) fn is_init_container(path: &str) -> bool {
-    let step = path.rsplit('.').next();
-    step.is_some_and(|step| step.starts_with("initContainers["))
 }
 
 /// An error in an unsupported field or one of its subfields.
@@ -177,7 +160,7 @@ fn find_misspellings_in(node: &Node, path: &str, fields: &[Field]) -> Vec<FieldP
     wrong.take(fields.len()).collect()
 }
 
-/// Whether the entry has no effect. Helm templates render `restartPolicyRules: []` and `resources: null`, Kubernetes writes its defaults, and
+/// Whether the entry has no effect. Helm templates render `claims: []` and `resources: null`, Kubernetes writes its defaults, and
 /// some fields are irrelevant to Bulkhead.
 fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
     let key = entry.key.as_str();
@@ -218,7 +201,6 @@ fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
         Value::Map(_) if is_misspelled(&entry.value, key) => true,
         // `effective_field_name` has chosen the other entry of this pair.
         Value::Scalar { .. } if matches!(key, "serviceAccount" | "serviceAccountName") => true,
-        Value::Scalar { text: policy, .. } if key == "restartPolicy" => policy == place.restart_policy,
         _ => !is_list(place.message, key) && is_default(&entry.value),
     }
 }

@@ -99,8 +99,6 @@ pub(super) struct Walker<'a> {
     pub(super) dropped: Vec<String>,
     /// The object's top-level message, for hints about misplaced fields.
     root: &'a MessageInfo,
-    /// The restart policy of the current pod.
-    restart_policy: String,
     /// The number of errors in the file's earlier objects.
     earlier_errors: usize,
 }
@@ -116,7 +114,6 @@ impl<'a> Walker<'a> {
             spellings: Vec::new(),
             dropped: Vec::new(),
             root,
-            restart_policy: String::new(),
             earlier_errors: earlier.errors.len(),
         }
     }
@@ -189,17 +186,11 @@ impl<'a> Walker<'a> {
             _ => {}
         }
         let entries = self.entries(node)?;
-        if outline.name() == "PodSpec" {
-            let policy = unsupported::scalar_field(entries, "restartPolicy").unwrap_or("Always");
-            policy.clone_into(&mut self.restart_policy);
-        }
         // For a duplicate key, which is already an error, only the last entry is checked further.
         let mut fields = BTreeMap::new();
         for entry in entries {
             let name = unsupported::effective_field_name(entry, entries, outline.name());
-            let field = outline.field(name);
-            let Some(field) = field.filter(|field| !self.is_misplaced_init_container_field(outline, field))
-            else {
+            let Some(field) = outline.field(name) else {
                 self.handle_unsupported_key(entry, entries, outline);
                 continue;
             };
@@ -245,13 +236,6 @@ impl<'a> Walker<'a> {
         Some(message)
     }
 
-    /// Whether the field is allowed only on init containers. On other containers, Kubernetes accepts a value that equals the
-    /// pod's own policy.
-    fn is_misplaced_init_container_field(&self, outline: &MessageInfo, field: &Field) -> bool {
-        (outline.full_name, field.name) == ("bulkhead.v1.Container", "restartPolicy")
-            && !unsupported::is_init_container(&self.path)
-    }
-
     /// Handles a key that is not a supported field at this position. `entries` holds the entry and its siblings.
     fn handle_unsupported_key(&mut self, entry: &Entry, entries: &[Entry], outline: &MessageInfo) {
         let step = text::excerpt(&entry.key);
@@ -264,7 +248,6 @@ impl<'a> Walker<'a> {
                 entries,
                 message: outline.name(),
                 path: &self.path,
-                restart_policy: &self.restart_policy,
             };
             for reason in unsupported::find_problems(entry, &place) {
                 self.add_child_error(reason.at, &reason.relative_path, reason.message);

@@ -10,7 +10,7 @@ use super::probe::{self, ProbeType};
 use super::{Errors, downward, lifecycle, limits, security, volume};
 use crate::default::{STANDARD_RESOURCES, is_requestable};
 use crate::pod_spec::huge_pages::{self, PageSize};
-use crate::pod_spec::{extended_resources, image, resize, sidecar};
+use crate::pod_spec::{extended_resources, image, resize, restart, sidecar};
 use crate::{name, quantity};
 
 /// Bulkhead's resource names for block I/O limits.
@@ -64,12 +64,7 @@ pub(super) fn validate_container(
     resize::check_policy(errors, path, container, pod);
     volume::validate_mounts(errors, path, container, pod);
     let sidecar = init && sidecar::is_sidecar(container);
-    if !init && !container.restart_policy.is_empty() {
-        errors.add_forbidden(
-            format!("{path}.restartPolicy"),
-            "is for init containers: set it in the pod's spec, where it applies to all containers",
-        );
-    }
+    restart::validate(errors, path, container);
     if let Some(lifecycle) = &container.lifecycle {
         let path = format!("{path}.lifecycle");
         match init && !sidecar {
@@ -177,6 +172,9 @@ fn validate_value_from(errors: &mut Errors, path: &str, from: &EnvVarSource, pod
     let (field, name, key) = match &from.source {
         Some(env_var_source::Source::ConfigMapKeyRef(it)) => ("configMapKeyRef", &it.name, &it.key),
         Some(env_var_source::Source::SecretKeyRef(it)) => ("secretKeyRef", &it.name, &it.key),
+        Some(env_var_source::Source::FileKeyRef(it)) => {
+            return volume::validate_file_key(errors, &format!("{path}.fileKeyRef"), it, pod);
+        }
         Some(env_var_source::Source::FieldRef(it)) => {
             let path = format!("{path}.fieldRef.fieldPath");
             return validate_field_path(errors, path, &it.field_path, &FIELD_PATHS);
@@ -192,7 +190,7 @@ fn validate_value_from(errors: &mut Errors, path: &str, from: &EnvVarSource, pod
         None => {
             return errors.add_required(
                 path,
-                "one of configMapKeyRef, secretKeyRef, fieldRef and resourceFieldRef is required",
+                "one of configMapKeyRef, secretKeyRef, fileKeyRef, fieldRef and resourceFieldRef is required",
             );
         }
     };

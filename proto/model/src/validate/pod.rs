@@ -149,6 +149,8 @@ fn validate_ephemeral_container(errors: &mut Errors, path: &str, container: &Con
         ("startupProbe", container.startup_probe.is_some()),
         ("lifecycle", container.lifecycle.is_some()),
         ("resizePolicy", !container.resize_policy.is_empty()),
+        ("restartPolicy", !container.restart_policy.is_empty()),
+        ("restartPolicyRules", !container.restart_policy_rules.is_empty()),
         (
             "resources",
             container

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 
 use proto::v1::volume::Source;
 use proto::v1::{
-    Container, DownwardApiVolumeFile, EmptyDirVolumeSource, EphemeralVolumeSource, HostPathVolumeSource,
-    KeyToPath, NfsVolumeSource, PodSpec, ProjectedVolumeSource, VolumeMount, volume_projection,
+    Container, DownwardApiVolumeFile, EmptyDirVolumeSource, EphemeralVolumeSource, FileKeySelector,
+    HostPathVolumeSource, KeyToPath, NfsVolumeSource, PodSpec, ProjectedVolumeSource, VolumeMount,
+    volume_projection,
 };
 
 use super::{Errors, csi, downward, limits, validate_template_metadata};
 use crate::Kind;
 use crate::kinds::persistent_volume_claim;
 use crate::pod_spec::huge_pages::PageSize;
+use crate::pod_spec::image;
 use crate::{name, quantity};
 
 /// Maximum length of a host name (RFC 1035, section 2.3.4).
@@ -86,9 +88,43 @@ pub(super) fn validate_volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
                 validate_ephemeral(errors, &path, source);
             }
             Some(Source::Csi(source)) => csi::validate_inline_source(errors, &format!("{path}.csi"), source),
+            Some(Source::Image(source)) => {
+                let path = format!("{path}.image.reference");
+                if errors.required(path.clone(), &source.reference) {
+                    errors.check(path, image::parse(&source.reference).map(|_| ()));
+                }
+            }
             // Defaulting turns a volume without a source into an `emptyDir`.
             None => {}
         }
+    }
+}
+
+/// Validates a `fileKeyRef` (Kubernetes, pkg/apis/core/validation, validateFileKeySelector and validateFileKeyRefVolumes).
+pub(super) fn validate_file_key(errors: &mut Errors, path: &str, file: &FileKeySelector, pod: &PodSpec) {
+    let field = format!("{path}.key");
+    if errors.required(field.clone(), &file.key) {
+        errors.check(field, name::validate_env_name(&file.key));
+    }
+    let field = format!("{path}.path");
+    if has_parent_component(&file.path) {
+        errors.add(field, "must not have `..`");
+    } else if errors.required(field.clone(), &file.path) {
+        errors.check(field, limits::validate_path(&file.path, limits::PATH_BYTES_MAX));
+    }
+    let (field, name) = (format!("{path}.volumeName"), &file.volume_name);
+    if !errors.required(field.clone(), name) || pod.volumes.len() > limits::VOLUMES_MAX {
+        return;
+    }
+    let volume = pod.volumes.iter().find(|volume| volume.name == *name);
+    match volume.map(|volume| &volume.source) {
+        Some(Some(Source::EmptyDir(_)) | None) => {}
+        Some(Some(_)) => errors.add(field, "must be an emptyDir volume"),
+        None => errors.add_as(
+            super::Cause::NotFound,
+            field,
+            format!("the pod has no volume `{name}`"),
+        ),
     }
 }
 

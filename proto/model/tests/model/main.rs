@@ -23,6 +23,7 @@ mod managed_fields;
 mod manifests;
 mod merge;
 mod network_policies;
+mod pod_fields;
 mod pod_security;
 mod priorities;
 mod projected;

@@ -86,18 +86,6 @@ fn errors_suggest_an_equivalent_replacement() {
             "cannot be used with hostUsers: false",
         ),
         (
-            "",
-            ", initContainers: [{name: d, image: i, restartPolicy: OnFailure}]",
-            "initContainers[0].restartPolicy",
-            "must be Always, is `OnFailure`",
-        ),
-        (
-            ", restartPolicy: Never",
-            "",
-            "containers[0].restartPolicy",
-            "not supported yet: set it in the pod's spec",
-        ),
-        (
             ", lifecycle: {preStop: {tcpSocket: {port: 9000}}}",
             "",
             "containers[0].lifecycle.preStop.tcpSocket",

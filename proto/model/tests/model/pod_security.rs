@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::pod_security::{ENFORCE, ENFORCE_VERSION, Level, Policy, Standard, Version, WARN};
-use model::{default, object, read};
+use model::{client_view, default, object, read};
 use proto::v1::Pod;
 use serde_json::Value;
 
@@ -29,7 +29,8 @@ fn verdicts_and_messages_equal_those_of_kube_apiserver() {
     for line in include_str!("pod_security/verdicts.jsonl").lines() {
         let case: Value = serde_json::from_str(line).expect("JSON");
         for (standard, expected) in case["verdicts"].as_object().expect("verdicts") {
-            let actual = evaluate(&case["pod"].to_string(), standard);
+            let actual = evaluate(&case["pod"].to_string(), &standard.replace("latest", "v1.34"));
+            let actual = actual.map(|message| message.replace(":v1.34", ":latest"));
             assert_eq!(
                 actual.as_deref(),
                 expected.as_str(),
@@ -95,4 +96,32 @@ fn labels_override_the_default_and_warn_follows_enforce() {
         resolve(&[(ENFORCE, "typo"), (WARN, "typo")]),
         "restricted:latest privileged:latest"
     );
+}
+
+/// k8s.io/pod-security-admission/policy, `relaxPolicyForUserNamespacePod`.
+#[test]
+fn only_a_written_host_users_false_relaxes_the_checks_from_1_35_on() {
+    let reasons = |host_users: Value, level, minor| {
+        let context = serde_json::json!({ "runAsUser": 0, "procMount": "Unmasked", "capabilities": { "drop": ["ALL"] } });
+        let containers = serde_json::json!([{ "name": "c", "image": "i", "securityContext": context }]);
+        let spec = serde_json::json!({ "hostUsers": host_users, "containers": containers });
+        let manifest = serde_json::json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "p" }, "spec": spec });
+        let mut pod = client_view::from_json(model::Kind::Pod, &manifest).expect("a pod");
+        client_view::accept(&mut pod, None);
+        client_view::apply_defaults(&mut pod);
+        let standard = Standard {
+            level,
+            version: Version::Minor(minor),
+        };
+        let violations = standard.evaluate(None, client_view::pod_spec(&pod).expect("a spec"));
+        violations
+            .map(|violations| violations.reasons())
+            .unwrap_or_default()
+    };
+    let all = "procMount, runAsNonRoot != true, runAsUser=0";
+    assert_eq!(reasons(false.into(), Level::Restricted, 35), "procMount");
+    assert_eq!(reasons(false.into(), Level::Baseline, 35), "");
+    assert_eq!(reasons(false.into(), Level::Restricted, 34), all);
+    assert_eq!(reasons(Value::Null, Level::Restricted, 35), all);
+    assert_eq!(reasons(Value::Null, Level::Baseline, 35), "procMount");
 }

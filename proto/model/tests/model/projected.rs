@@ -60,7 +60,7 @@ fn projected_sources_need_unique_paths_and_valid_fields() {
 }
 
 #[test]
-fn unsupported_sources_and_restart_rules_are_rejected() {
+fn unsupported_sources_are_rejected() {
     for name in ["clusterTrustBundle", "podCertificate"] {
         let found = volume(&format!("projected: {{sources: [{{{name}: {{path: p}}}}]}}"));
         assert!(
@@ -68,11 +68,6 @@ fn unsupported_sources_and_restart_rules_are_rejected() {
             "{found:?}"
         );
     }
-    let sidecar = ", initContainers: [{name: s, image: i, restartPolicy: Always, restartPolicyRules: [{action: Restart}]}]";
-    assert_eq!(
-        paths(&pod("", sidecar)),
-        ["spec.initContainers[0].restartPolicyRules"]
-    );
 }
 
 #[test]

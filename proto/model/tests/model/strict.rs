@@ -47,8 +47,8 @@ fn unknown_field_error_has_position_path_and_suggestion() {
 #[test]
 fn unsupported_kubernetes_field_is_reported_as_such() {
     assert_errors(
-        &pod("restartPolicyRules: [{action: Restart}]"),
-        &["f.yaml:9:5: spec.containers[0].restartPolicyRules: not supported yet: remove it"],
+        &pod("securityContext: {windowsOptions: {hostProcess: true}}"),
+        &["f.yaml:9:23: spec.containers[0].securityContext.windowsOptions: not supported yet: remove it"],
     );
     accepted(&pod("lifecycle: null\nrestartPolicyRules: []"));
 }
@@ -132,7 +132,7 @@ fn duplicate_key_is_reported_at_its_second_occurrence() {
 fn type_errors_suggest_a_fix() {
     assert_errors(
         &pod(
-            "command: sleep 10\nargs: [1, true, \"2\"]\nworkingDir: {a: b}\nports: {containerPort: 80}\nrestartPolicyRules: [{}]",
+            "command: sleep 10\nargs: [1, true, \"2\"]\nworkingDir: {a: b}\nports: {containerPort: 80}\nsecurityContext: {windowsOptions: {hostProcess: true}}",
         ),
         &[
             "f.yaml:9:14: spec.containers[0].command: must be a list, is a single value; write it as `- ` and the value, or in [ ]",
@@ -140,7 +140,7 @@ fn type_errors_suggest_a_fix() {
             "f.yaml:10:15: spec.containers[0].args[1]: must be a string, is a boolean: write \"true\" with quotes",
             "f.yaml:11:17: spec.containers[0].workingDir: must be a string, is a mapping",
             "f.yaml:12:12: spec.containers[0].ports: must be a list, is a mapping; put `- ` in front",
-            "f.yaml:13:5: spec.containers[0].restartPolicyRules: not supported yet: remove it",
+            "f.yaml:13:23: spec.containers[0].securityContext.windowsOptions: not supported yet: remove it",
         ],
     );
     assert_errors(

@@ -94,6 +94,7 @@ fn run(container: &Container, image: &ImageConfig) -> Result<(Vec<String>, Vec<S
     let sources = EnvSources {
         pod: &pod,
         configs: &configs,
+        files: Default::default(),
         service_variables: &links.into(),
         host_ip: "10.0.0.1".into(),
         pod_ip: "10.244.0.2".into(),
@@ -309,6 +310,7 @@ fn optional_secret_is_required_until_the_first_sync() {
         let sources = EnvSources {
             pod: &pod,
             configs,
+            files: Default::default(),
             service_variables: &BTreeMap::new(),
             host_ip: String::new(),
             pod_ip: String::new(),

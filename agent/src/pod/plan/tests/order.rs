@@ -247,3 +247,52 @@ fn sidecar_does_not_wait_for_a_debug_container() {
         NextAction::Do(step)
     );
 }
+
+#[test]
+fn rules_override_the_containers_policy_which_overrides_the_pods() {
+    use RestartPolicy::{Always, Never, OnFailure};
+    for (of_pod, own, by_rule, expected) in [
+        (Always, Never, false, Some(false)),
+        (Never, OnFailure, false, None),
+        (Never, Never, true, None),
+    ] {
+        for init in [0, 1] {
+            let mut observed = pod(init, 1);
+            let first = &mut observed.containers[0];
+            (first.policy, first.restarts_by_rule) = (Some(own), by_rule);
+            first.state = State::Finished {
+                ok: false,
+                retry_at: None,
+            };
+            assert_eq!(final_result(of_pod, &observed), expected);
+        }
+    }
+}
+
+#[test]
+fn restart_of_all_containers_kills_them_before_it_starts_any() {
+    let mut observed = with_sidecars(1);
+    run_until_idle(&RUN, &mut observed, 0);
+    observed.containers[0].pre_stop = Hook::Due;
+    observed.containers[1].state = State::Finished {
+        ok: false,
+        retry_at: None,
+    };
+    observed.restarts_all = true;
+    let (steps, _) = run_until_idle(&RUN, &mut observed, 0);
+    assert!(
+        matches!(steps[..], [Step::Stop { grace: 0, .. }, Step::Kill(0)]),
+        "{steps:?}"
+    );
+    observed.containers[0].state = State::Ended;
+    let (steps, _) = run_until_idle(&RUN, &mut observed, 0);
+    assert_eq!(
+        steps,
+        [
+            Step::Collect(0),
+            Step::ResetContainers,
+            Step::Start(0),
+            Step::Start(1)
+        ]
+    );
+}

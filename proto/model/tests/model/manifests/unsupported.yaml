@@ -23,7 +23,7 @@ spec:
         image: example.com/api:1
         lifecycle:
           preStop: {exec: {command: [sleep, "5"]}}
-        restartPolicyRules: [{action: Restart}] # refused
+        securityContext: {windowsOptions: {hostProcess: true}} # refused
         env:
         - name: PASSWORD
           valueFrom:

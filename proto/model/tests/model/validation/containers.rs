@@ -61,7 +61,7 @@ pub(crate) const INVALID_CONTAINERS: &[(&str, &str, &str)] = &[
     (
         "env: [{name: A, valueFrom: {}}]",
         "env[0].valueFrom",
-        "one of configMapKeyRef, secretKeyRef, fieldRef and resourceFieldRef is required",
+        "one of configMapKeyRef, secretKeyRef, fileKeyRef, fieldRef and resourceFieldRef is required",
     ),
     (
         "env: [{name: A, valueFrom: {fieldRef: {fieldPath: metadata.nam}}}]",
