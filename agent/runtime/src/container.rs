@@ -44,6 +44,7 @@ pub use mount_options::mount_options;
 pub use mount_options::{MountOptions, parse as parse_options};
 pub use mounts::MOUNTS_MAX;
 pub use process_plan::selinux_enabled;
+pub use rootfs::mount_read_only_overlay;
 pub use scheduling::personality;
 pub use targets::DEPTH_MAX;
 pub use validate::validate_config;
@@ -350,7 +351,7 @@ pub fn create(
 }
 
 /// Runs a container's plan, with its hooks.
-fn launch_with_hooks(
+pub(crate) fn launch_with_hooks(
     mut plan: Plan,
     spec: &ContainerSpec,
     options: &Options<'_>,

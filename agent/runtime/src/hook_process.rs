@@ -79,14 +79,14 @@ pub struct ContainerNamespaces<'a> {
 }
 
 /// Spawns a hook with the runtime's privileges and, if configured, exactly the hook's environment. It runs in the runtime's
-/// namespaces, or in those of `inside`, and in `cgroup` if one is given.
+/// namespaces, or in those of `inside`, and in `cgroup` if one is given. Returns its PID and its pidfd.
 pub fn spawn(
     hook: &Hook,
     inside: Option<ContainerNamespaces<'_>>,
     cgroup: Option<&EntryFds>,
     input: &File,
     output: &File,
-) -> io::Result<OwnedFd> {
+) -> io::Result<(i32, OwnedFd)> {
     let path = CString::new(hook.path().as_os_str().as_bytes())?;
     let arguments = CStrings::new(c_strings(&arguments(hook))?);
     // As in runc and crun, inherit the environment if `env` is absent. An empty list means an empty environment.
@@ -159,7 +159,7 @@ pub fn spawn(
     let cgroup = cgroup.and_then(|cgroup| cgroup.unified.as_ref()).map(AsFd::as_fd);
     let pid = process::spawn(CloneArgs { cgroup, ..args }, body)?;
     // The process is an unreaped child, so its PID cannot have been reused.
-    process::pidfd_open(pid)
+    Ok((pid, process::pidfd_open(pid)?))
 }
 
 /// The shell's exit code for a program that cannot be run.

@@ -31,6 +31,7 @@ mod process_title;
 pub mod protocol;
 mod request;
 mod server;
+mod slow_start;
 pub mod spare;
 mod streams;
 mod syscall_counts;

@@ -32,7 +32,7 @@ cat /proc/self/uid_map >"$root/hooked"
 ln -s . "$root/dev/gpu/.by-path""#;
 
 /// Serves the devices `0` and `1` until the result is dropped. Like NVIDIA's plugin by default, it only sets a variable.
-fn start_plugin(cluster: &Cluster, health: [&'static str; 2]) -> Runtime {
+pub(crate) fn start_plugin(cluster: &Cluster, health: [&'static str; 2]) -> Runtime {
     let respond = move |call: Call| async move {
         Ok(match call.method.as_str() {
             protocol::LIST_AND_WATCH => {
@@ -222,4 +222,23 @@ fn pod_of_a_plugin_gets_all_gpus_once_their_hooks_succeed() {
         run_in(&cluster, "plugin", "ls /dev/gpu; ls /v"),
         "0\n1\nkubelet.sock"
     );
+
+    // The second container's hook waits until a command has run in the first container, also across a restart of the agent.
+    let gate = cdi.path().join("gate");
+    let script = format!(
+        "touch {0}; while test -e {0}; do sleep 0.05; done",
+        gate.display()
+    );
+    write_cdi_file(cdi.path(), "createRuntime", &script, 30);
+    let sidecar =
+        "initContainers: [{name: first, image: 'hello:1', restartPolicy: Always, command: [sleep, '600']}],";
+    let container = format!("{ALL_GPUS} volumeMounts: [{{name: v, mountPath: /v}}],");
+    cluster.apply(&pod("slow", &format!("{spec} {sidecar}"), &container, SLEEP));
+    testkit::wait_until("the hook", || gate.exists());
+    cluster.ctl_ok(&["exec", "slow", "-c", "first", "--", "true"]);
+    cluster.kill("node-1");
+    cluster.bring_up();
+    fs::remove_file(&gate).expect("the gate");
+    assert_eq!(run_in(&cluster, "slow", "ls /dev/gpu"), "0\n1");
+    assert!(!gate.exists(), "the hook ran twice");
 }

@@ -201,9 +201,11 @@ fn run_hook(
                 user,
                 root: root.transpose().map_err(io::Error::from).map_err(step("run"))?,
             };
-            spawn(hook, Some(inside), None, &input, &output).map_err(step("run"))?
+            spawn(hook, Some(inside), None, &input, &output)
+                .map_err(step("run"))?
+                .1
         }
-        _ => spawn(hook, None, None, &input, &output).map_err(step("run"))?,
+        _ => spawn(hook, None, None, &input, &output).map_err(step("run"))?.1,
     };
     let timeout = hook
         .timeout()

@@ -69,7 +69,7 @@ struct Namespaces {
 }
 
 /// Builds the complete plan for a container.
-pub(super) fn plan(
+pub(crate) fn plan(
     spec: &ContainerSpec,
     sandbox: Option<&Sandbox>,
     cgroup: &Cgroup,

@@ -19,6 +19,10 @@ pub(super) enum Mode {
     Requests,
     /// A long poll for a state other than `seen`.
     Waiting { seen: u64, until: Instant },
+    /// A request that waits for the main loop; see `slow_start`.
+    Deferred(Box<super::protocol::Request>),
+    /// The main loop is executing the deferred request.
+    Resumed,
     /// The stream of an exec'd process.
     Exec(u64),
     /// The stream of a container.

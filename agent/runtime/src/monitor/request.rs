@@ -9,13 +9,12 @@ use super::connection::Mode;
 use super::container::{self, ManagedContainer};
 use super::exec::Exec;
 use super::frame::{self, CHUNK_BYTES_MAX, FrameError, StreamFrame};
-use super::hold;
 use super::log::Output;
 use super::poller::{FdOwner, InputBuffer, OutputSource, flush_input, queue_input};
 use super::protocol::{ExecExit, Reply, Request, TerminalSize, stream};
 use super::server::{CONNECTIONS_MAX, CONTAINERS_MAX, Server};
 use super::streams;
-use crate::container::{HookCallback, Size, Stdio};
+use crate::container::{Size, Stdio};
 use crate::spec::ContainerSpec;
 
 /// Maximum wait for a `State` request. A live agent repeats the request, and a dead agent's connection is not held forever.
@@ -97,7 +96,9 @@ impl Server {
         let has_room = |input: Option<&InputBuffer>| input.is_none_or(InputBuffer::has_capacity);
         match connection.mode {
             Mode::Requests => connection.has_capacity(),
-            Mode::Waiting { .. } | Mode::Shutdown | Mode::Closing => false,
+            Mode::Waiting { .. } | Mode::Deferred(_) | Mode::Resumed | Mode::Shutdown | Mode::Closing => {
+                false
+            }
             Mode::Exec(exec) => has_room(
                 self.execs
                     .iter()
@@ -118,7 +119,9 @@ impl Server {
         match connection.mode {
             Mode::Requests => {
                 let request = frame::decode_json(frame)?;
-                if let Some(reply) = self.handle_request(key, request)
+                if self.must_defer(&request) {
+                    self.set_mode(key, Mode::Deferred(Box::new(request)));
+                } else if let Some(reply) = self.handle_request(key, request)
                     && let Some(connection) = self.connections.get_mut(&key)
                 {
                     connection.queue_reply(&reply)?;
@@ -144,7 +147,7 @@ impl Server {
                     _ => return Err(ConnectionError::WrongDirection),
                 }
             }
-            Mode::Waiting { .. } | Mode::Shutdown | Mode::Closing => {}
+            Mode::Waiting { .. } | Mode::Deferred(_) | Mode::Resumed | Mode::Shutdown | Mode::Closing => {}
         }
         Ok(())
     }
@@ -160,7 +163,7 @@ impl Server {
     }
 
     /// Handles a request. Returns `None` if there is no immediate response.
-    fn handle_request(&mut self, key: u64, request: Request) -> Option<Reply> {
+    pub(super) fn handle_request(&mut self, key: u64, request: Request) -> Option<Reply> {
         match request {
             Request::State { seen, wait_ms } => match seen {
                 Some(seen) if seen == self.revision() && wait_ms > 0 => {
@@ -254,7 +257,7 @@ impl Server {
         }
     }
 
-    fn set_mode(&mut self, key: u64, mode: Mode) {
+    pub(super) fn set_mode(&mut self, key: u64, mode: Mode) {
         if let Some(connection) = self.connections.get_mut(&key) {
             connection.mode = mode;
         }
@@ -290,9 +293,7 @@ impl Server {
         if let Some(refusal) = self.check_fence_before_start() {
             return refusal;
         }
-        let mut released = |_| hold::wait_for_release(holder.and_then(|key| self.connections.get_mut(&key)));
-        let released = holder.is_some().then_some(&mut released as &mut HookCallback<'_>);
-        match ManagedContainer::start(spec, &self.sandbox, &mut self.poller, released) {
+        match ManagedContainer::start(spec, self, holder) {
             Ok(owned) => {
                 self.containers.push(owned);
                 self.bump_revision();

@@ -20,6 +20,7 @@ use super::fence::Fence;
 use super::frame::CHUNK_BYTES_MAX;
 use super::poller::{FdOwner, Poller};
 use super::protocol::{PodState, Reply, SandboxFds, VERSION};
+use super::slow_start::AwaitedChild;
 use super::{SOCKET, SOCKET_TEMP};
 use crate::sandbox::{Sandbox, SandboxError};
 
@@ -101,6 +102,8 @@ pub(super) struct Server {
     pub(super) connections: BTreeMap<u64, Connection>,
     /// Set for a pod that must not run twice.
     pub(super) fence: Option<Fence>,
+    /// Set while a start runs the event loop.
+    pub(super) awaited: Option<AwaitedChild>,
     revision: u64,
     shutdown: Option<PendingShutdown>,
 }
@@ -152,6 +155,7 @@ impl Server {
                 execs: Vec::new(),
                 connections: BTreeMap::new(),
                 fence,
+                awaited: None,
                 revision: 1,
                 shutdown: None,
             }),
@@ -165,6 +169,7 @@ impl Server {
     /// Serves requests until a shutdown completes.
     pub(super) fn run(mut self) -> Result<(), MonitorError> {
         loop {
+            self.resume_deferred();
             let now = Instant::now();
             self.tick(now);
             if let Some(ending) = &self.shutdown
@@ -172,22 +177,25 @@ impl Server {
             {
                 return self.finish_shutdown();
             }
-            let events = self
-                .poller
-                .wait(self.timeout())
-                .map_err(step_error("wait for events"))?;
-            for event in events {
-                self.handle(event);
-            }
+            self.handle_events(None).map_err(step_error("wait for events"))?;
         }
     }
 
-    fn timeout(&self) -> Option<Duration> {
+    /// Waits for one batch of events, at most until `deadline`, and handles it.
+    pub(super) fn handle_events(&mut self, deadline: Option<Instant>) -> io::Result<()> {
+        for event in self.poller.wait(self.timeout(deadline))? {
+            self.handle(event);
+        }
+        Ok(())
+    }
+
+    fn timeout(&self, deadline: Option<Instant>) -> Option<Duration> {
         let waits = self
             .connections
             .values()
             .filter_map(|connection| match connection.mode {
                 Mode::Waiting { until, .. } => Some(until),
+                Mode::Deferred(_) if self.awaited.is_none() => Some(Instant::now()),
                 _ => None,
             });
         let next = self
@@ -196,6 +204,7 @@ impl Server {
             .filter_map(ManagedContainer::deadline)
             .chain(self.execs.iter().filter_map(Exec::next_deadline))
             .chain(waits)
+            .chain(deadline)
             .chain(self.shutdown.as_ref().map(|ending| ending.until))
             .min()?;
         Some(next.saturating_duration_since(Instant::now()))
@@ -334,6 +343,8 @@ impl Server {
                         .find(|one| one.ended.is_none() && one.running.pid == pid)
                     {
                         exec.record_reaped(ended, now);
+                    } else if let Some(child) = self.awaited.as_mut().filter(|child| child.pid == pid) {
+                        child.termination = Some(ended);
                     }
                 }
                 Ok(None) => return,
@@ -344,7 +355,7 @@ impl Server {
     }
 
     /// Handles expired deadlines and the consequences of the latest events.
-    fn tick(&mut self, now: Instant) {
+    pub(super) fn tick(&mut self, now: Instant) {
         self.tick_fence();
         self.drain_expired_pipes(now);
         let mut finished = Vec::new();

@@ -6,21 +6,22 @@
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use nix::sys::prctl::set_child_subreaper;
 use oci_spec::runtime::Hook;
 use sys::{fd, process};
 
+use super::REMOVE_TIMEOUT;
 use crate::cgroup::Cgroup;
 use crate::exec::differing_namespaces;
 use crate::hook_process::{self, ContainerNamespaces};
+use crate::monitor::server::Server;
 use crate::spec::{ContainerSpec, SPEC_VERSION};
 
-/// The time for all hooks of a container. The monitor handles no other event meanwhile.
+/// The time for all hooks of a container. The pod's other containers cannot start meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +38,12 @@ enum Namespaces {
 }
 
 /// Runs the hooks in order, and stops at the first failure. `pid` is the container's process, which waits before the pivot.
-pub(super) fn run(spec: &ContainerSpec, cgroup: &Cgroup, pid: i32) -> Result<(), HookError> {
+pub(super) fn run(
+    server: &mut Server,
+    spec: &ContainerSpec,
+    cgroup: &Cgroup,
+    pid: i32,
+) -> Result<(), HookError> {
     let Some(hooks) = spec.config.hooks() else {
         return Ok(());
     };
@@ -51,8 +57,10 @@ pub(super) fn run(spec: &ContainerSpec, cgroup: &Cgroup, pid: i32) -> Result<(),
                 .timeout()
                 .map_or(TIMEOUT, |seconds| Duration::from_secs(seconds.unsigned_abs()));
             let timeout = own.min(deadline.saturating_duration_since(Instant::now()));
-            let result =
-                without_subreaper(|| run_one(&with_path(hook), namespaces, timeout, spec, cgroup, pid));
+            let result = supervise(server, pid, |server, container| {
+                let (child, output) = spawn(&with_path(hook), namespaces, spec, cgroup, pid, container)?;
+                wait_for_success(server, child, output, timeout)
+            });
             result.map_err(|source| HookError {
                 path: hook.path().clone(),
                 source,
@@ -62,12 +70,26 @@ pub(super) fn run(spec: &ContainerSpec, cgroup: &Cgroup, pid: i32) -> Result<(),
     Ok(())
 }
 
-/// A hook whose parent is killed must not become the monitor's child. The container's process cannot exit while its PID namespace has a
-/// zombie, and the monitor waits for that exit before it reaps other children.
-fn without_subreaper(work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    set_child_subreaper(false)?;
-    let result = work();
-    set_child_subreaper(true)?;
+/// Runs one hook, and checks that the container may still start. Otherwise this kills the container's process, and waits for it in the
+/// event loop: the process cannot exit while its PID namespace has a zombie, and a killed hook becomes a child of the monitor.
+fn supervise(
+    server: &mut Server,
+    pid: i32,
+    hook: impl FnOnce(&mut Server, BorrowedFd<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let container = process::pidfd_open(pid)?;
+    let mut result = hook(server, container.as_fd());
+    if fd::wait_readable(container.as_fd(), Some(Duration::ZERO))? {
+        return result.and(Err(io::Error::other("the container's process exited meanwhile")));
+    }
+    // The check also arms the fence again, which the event loop disarms while no container runs.
+    if result.is_ok() && (server.is_shutting_down() || server.check_fence_before_start().is_some()) {
+        result = Err(io::Error::other("the pod was stopped or fenced meanwhile"));
+    }
+    if result.is_err() {
+        process::kill(pid, nix::libc::SIGKILL)?;
+        server.serve_until_exit(pid, Instant::now() + REMOVE_TIMEOUT)?;
+    }
     result
 }
 
@@ -81,28 +103,28 @@ fn with_path(hook: &Hook) -> Hook {
     hook
 }
 
-fn run_one(
+/// Returns the hook's PID, and the file that receives its output.
+fn spawn(
     hook: &Hook,
     namespaces: Namespaces,
-    timeout: Duration,
     spec: &ContainerSpec,
     cgroup: &Cgroup,
     pid: i32,
-) -> io::Result<()> {
+    container: BorrowedFd<'_>,
+) -> io::Result<(i32, File)> {
     let root = spec
         .config
         .root()
         .as_ref()
         .ok_or(io::ErrorKind::InvalidInput)?
         .path();
-    let container = process::pidfd_open(pid)?;
     let (inside, visible_pid) = match namespaces {
         Namespaces::Host => (None, pid),
         Namespaces::Container => {
             let (clone_flags, user) = differing_namespaces(pid)?;
             let root = Some(CString::new(root.as_os_str().as_bytes())?);
             let inside = ContainerNamespaces {
-                target: container.as_fd(),
+                target: container,
                 clone_flags,
                 user,
                 root,
@@ -121,15 +143,18 @@ fn run_one(
     let input = hook_process::state_file(state.to_string().as_bytes())?;
     let output = File::from(fd::memfd(c"hook")?);
     let entry = cgroup.open_entry_fds().map_err(io::Error::other)?;
-    let child = hook_process::spawn(hook, inside, Some(&entry), &input, &output)?;
-    let has_exited = fd::wait_readable(child.as_fd(), Some(timeout))?;
-    if !has_exited {
-        process::pidfd_send_signal(child.as_fd(), nix::libc::SIGKILL)?;
-    }
-    let outcome = match (has_exited, process::wait(child.as_fd())?.code()) {
-        (true, 0) => return Ok(()),
-        (true, code) => format!("it exited with {code}"),
-        (false, _) => format!("it timed out after {timeout:.0?}"),
+    let (child, _) = hook_process::spawn(hook, inside, Some(&entry), &input, &output)?;
+    Ok((child, output))
+}
+
+fn wait_for_success(server: &mut Server, child: i32, output: File, timeout: Duration) -> io::Result<()> {
+    let outcome = match server.serve_until_exit(child, Instant::now() + timeout)? {
+        Some(termination) if termination.code() == 0 => return Ok(()),
+        Some(termination) => format!("it exited with {}", termination.code()),
+        None => {
+            process::kill(child, nix::libc::SIGKILL)?;
+            format!("it timed out after {timeout:.0?}")
+        }
     };
     Err(io::Error::other(outcome + &hook_process::output_tail(output)?))
 }

@@ -14,10 +14,11 @@ use super::{
 use crate::cgroup::{Cgroup, CgroupError, PrecreatedCgroup};
 use crate::container::{self, HookCallback, Options, RunningProcess, StartError, Stdio};
 use crate::monitor::evidence::EvidenceCollector;
-use crate::monitor::hold::NOT_RELEASED;
+use crate::monitor::hold::{self, NOT_RELEASED};
 use crate::monitor::log::{LogError, LogWriter, Output};
 use crate::monitor::oom::OomGroupEmulator;
 use crate::monitor::poller::{FdOwner, InputBuffer, OutputSource, Poller};
+use crate::monitor::server::Server;
 use crate::monitor::streams::{MonitorStreams, create_pipes, receive_master};
 use crate::monitor::tail::{self, Tail};
 use crate::sandbox::Sandbox;
@@ -70,33 +71,34 @@ fn stream_error(action: &'static str) -> impl FnOnce(io::Error) -> ContainerStar
 /// Starts the container's process. Its hooks run after the release, so they see the pod's network.
 fn launch(
     spec: &ContainerSpec,
-    sandbox: &Sandbox,
+    server: &mut Server,
     cgroup: &Cgroup,
     stdio: Stdio,
     options: &Options<'_>,
-    mut released: Option<&mut HookCallback<'_>>,
+    holder: Option<u64>,
 ) -> Result<RunningProcess, ContainerStartError> {
-    let pauses = released.is_some() || spec.config.hooks().is_some();
+    let plan = container::plan::plan(spec, Some(&server.sandbox), cgroup, stdio, options)?;
+    let pauses = holder.is_some() || spec.config.hooks().is_some();
     let mut failure = None;
     let mut before_pivot = |pid| -> Result<(), Box<dyn std::error::Error>> {
-        if let Some(released) = &mut released {
-            released(pid)?;
+        if let Some(key) = holder {
+            hold::wait_for_release(server.connections.get_mut(&key))?;
         }
-        create_hooks::run(spec, cgroup, pid).map_err(|error| failure.insert(error).to_string().into())
+        create_hooks::run(server, spec, cgroup, pid).map_err(|error| failure.insert(error).to_string().into())
     };
     let callback = pauses.then_some(&mut before_pivot as &mut HookCallback<'_>);
-    let started = container::start_with_hooks(spec, Some(sandbox), cgroup, stdio, options, callback);
+    let started = container::launch_with_hooks(plan, spec, options, callback);
     started.map_err(|error| failure.map_or(error.into(), ContainerStartError::Hook))
 }
 
 impl ManagedContainer {
-    /// Starts the container. If `released` is set, the program runs only after that callback returns.
+    /// Starts the container. If `holder` is set, the program runs only after that connection has released it.
     pub(in crate::monitor) fn start(
         spec: ContainerSpec,
-        sandbox: &Sandbox,
-        watch: &mut Poller,
-        released: Option<&mut HookCallback<'_>>,
+        server: &mut Server,
+        holder: Option<u64>,
     ) -> Result<ManagedContainer, ContainerStartError> {
+        let sandbox = &server.sandbox;
         let log = spec.log.clone().map(LogWriter::open).transpose()?;
         let linux = spec.config.linux().as_ref();
         let cgroup = CgroupSpec {
@@ -113,7 +115,7 @@ impl ManagedContainer {
             &cgroup,
             Some(PrecreatedCgroup::Container),
         )?;
-        match Self::start_in_cgroup(spec, sandbox, watch, cgroup.clone(), log, released) {
+        match Self::start_in_cgroup(spec, server, cgroup.clone(), log, holder) {
             Ok(owned) => Ok(owned),
             Err(error) => {
                 if let Err(also) = cgroup.kill_and_remove(REMOVE_TIMEOUT) {
@@ -126,11 +128,10 @@ impl ManagedContainer {
 
     fn start_in_cgroup(
         spec: ContainerSpec,
-        sandbox: &Sandbox,
-        watch: &mut Poller,
+        server: &mut Server,
         cgroup: Cgroup,
         log: Option<LogWriter>,
-        released: Option<&mut HookCallback<'_>>,
+        holder: Option<u64>,
     ) -> Result<ManagedContainer, ContainerStartError> {
         let annotations = spec.config.annotations().as_ref();
         let wants_oom_group = annotations.is_some_and(|all| all.contains_key(OOM_GROUP_ANNOTATION));
@@ -146,19 +147,20 @@ impl ManagedContainer {
         let program = serialize_exec_settings(&spec)?;
         let terminal = process.is_some_and(|process| process.terminal().unwrap_or(false));
         let user = process.map_or((0, 0), |process| (process.user().uid(), process.user().gid()));
-        let host_user = host_ids(sandbox, user);
+        let host_user = host_ids(&server.sandbox, user);
         let evidence = EvidenceCollector::new(&spec);
         let options = Options {
             seccomp_reporting: evidence.reporting(),
             ..start_options()
         };
-        let start = |stdio| launch(&spec, sandbox, &cgroup, stdio, &options, released);
+        let mut start = |stdio| launch(&spec, server, &cgroup, stdio, &options, holder);
         let (running, ends) = if terminal {
             start_with_terminal(&spec, start)?
         } else {
             let (stdio, ends) = create_pipes(host_user, spec.stdin).map_err(stream_error("create pipes"))?;
             (start(stdio)?, ends)
         };
+        let watch = &mut server.poller;
         let key = watch.next_key();
         let mut owned = ManagedContainer {
             key,
