@@ -329,6 +329,8 @@ mod tests {
         one.apply(service("web", "{app: web}"), "r1").await.unwrap();
         let response = format!("{:?}", one.apply(endpoints("web"), "r2").await.unwrap());
         assert!(response.contains("selects pods"), "{response}");
+        one.apply(slice("10.96.0.19"), "early").await.unwrap();
+        one.apply(service("db", "{app: db}"), "db").await.unwrap();
         let circle = one.apply(slice("10.96.0.20"), "r3").await.unwrap_err();
         assert!(circle.message().contains("10.96.0.20"), "{circle}");
     }

@@ -220,11 +220,11 @@ impl State {
                     ));
                 }
                 let addresses = endpoints.subsets.iter().flat_map(|subset| &subset.addresses);
-                self.service_address_error(addresses.map(|address| address.ip.as_str()))
+                self.service_address_error(object, addresses.map(|address| address.ip.as_str()))
             }
             Some(Any::EndpointSlice(slice)) => {
                 let addresses = slice.endpoints.iter().flat_map(|one| &one.addresses);
-                self.service_address_error(addresses.map(String::as_str))
+                self.service_address_error(object, addresses.map(String::as_str))
             }
             Some(Any::Service(written))
                 if has_selector(written) && !self.supports(Feature::AnyCreationOrder) =>
@@ -242,7 +242,19 @@ impl State {
     }
 
     /// Rejects Service addresses as endpoints: a packet is translated only once, so it would be lost or loop.
-    fn service_address_error<'a>(&self, mut written: impl Iterator<Item = &'a str>) -> Option<String> {
+    /// Only a Service with a cluster IP translates packets. Rook lists its monitors' Services for an optional headless Service.
+    fn service_address_error<'a>(
+        &self,
+        object: &Object,
+        mut written: impl Iterator<Item = &'a str>,
+    ) -> Option<String> {
+        if self.supports(Feature::AnyCreationOrder) {
+            let service = self
+                .records
+                .get(&service_of(object)?)
+                .and_then(super::as_service)?;
+            service.spec.as_ref().filter(|spec| has_cluster_ip(spec))?;
+        }
         let range = service_address_range(self.settings()?)?;
         let inside = written.find(|text| {
             let address = text.parse::<Ipv4Addr>();
