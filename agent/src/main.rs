@@ -145,9 +145,9 @@ struct RunArgs {
     /// Directory in which `pods` and `containers` show the pod logs to log shippers; the systemd unit sets /var/log [default: --log-dir]
     #[arg(long, env = "BULKHEAD_KUBELET_LOG_DIR")]
     kubelet_log_dir: Option<PathBuf>,
-    /// Directory for CSI drivers and device plugins, which pods see as the hostPath /var/lib/kubelet; the systemd unit sets that path [default: `kubelet` in --data-dir]
-    #[arg(long, env = "BULKHEAD_KUBELET_DIR")]
-    kubelet_dir: Option<PathBuf>,
+    /// Directory for CSI drivers and device plugins, which pods see as the hostPath /var/lib/kubelet; change it if a kubelet runs on this machine
+    #[arg(long, env = "BULKHEAD_KUBELET_DIR", default_value = agent_plugin::KubeletDir::STANDARD)]
+    kubelet_dir: PathBuf,
     /// Directories of Container Device Interface (CDI) files, separated by commas; later ones take precedence
     #[arg(
         long,
@@ -183,6 +183,10 @@ struct RunArgs {
     /// Port of the kubelet's metrics endpoints, for the cluster's pods and nodes; 0 disables it
     #[arg(long, env = "BULKHEAD_KUBELET_PORT", value_name = "PORT", default_value_t = agent_metrics::PORT)]
     kubelet_port: u16,
+    /// Watchdog device, such as /dev/watchdog, that resets this machine if it keeps a ReadWriteOnce CSI volume without a lease or an agent,
+    /// so that the volume can fail over
+    #[arg(long, env = "BULKHEAD_WATCHDOG", value_name = "DEVICE")]
+    watchdog: Option<PathBuf>,
     /// Extended resource that this node offers, such as example.com/gpu=2; can be repeated
     #[arg(long, env = "BULKHEAD_RESOURCE", value_name = "NAME=COUNT", value_parser = parse_resource, value_delimiter = ',')]
     resource: Vec<(String, u32)>,
@@ -466,16 +470,13 @@ fn run_options(args: RunArgs) -> anyhow::Result<RunOptions> {
         }
     };
     let address = args.node_address.and_then(|address| address.0);
-    let kubelet_dir = args
-        .kubelet_dir
-        .unwrap_or_else(|| args.directories.data_dir.join("kubelet"));
     let settings = Settings {
         data_dir: args.directories.data_dir,
         config_dir: args.directories.config_dir,
         run_dir: args.run_dir,
         log_dir: args.log_dir,
         kubelet_log_dir: args.kubelet_log_dir,
-        kubelet_dir: agent_plugin::KubeletDir::new(kubelet_dir),
+        kubelet_dir: agent_plugin::KubeletDir::new(args.kubelet_dir),
         cdi_dirs: args.cdi_dirs,
         cgroup_parent: args.cgroup_parent,
         runtime,
@@ -504,6 +505,7 @@ fn run_options(args: RunArgs) -> anyhow::Result<RunOptions> {
         settings,
         address_given: address.is_some(),
         kubelet_port: args.kubelet_port,
+        watchdog: args.watchdog,
     })
 }
 

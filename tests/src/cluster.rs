@@ -143,7 +143,12 @@ impl Cluster {
             &timeout,
         ]);
         args.extend(self.arguments.iter().map(String::as_str));
-        run(self.command_from(ctl, &args).envs(settings.iter().copied()))
+        let mut command = self.command_from(ctl, &args);
+        if ctl != machine::binaries() {
+            // A released `ctl` would let a current agent use the machine's /var/lib/kubelet.
+            command.env("BULKHEAD_KUBELET_DIR", self.directory().join("kubelet"));
+        }
+        run(command.envs(settings.iter().copied()))
     }
 
     /// Upgrades or downgrades one process: stops it with SIGTERM and restarts it from the binaries in `programs`.

@@ -77,6 +77,10 @@ pub(super) fn start(
     if is_agent && std::env::var_os(EVICTION_ENV.0).is_none() {
         child.env(EVICTION_ENV.0, EVICTION_ENV.1);
     }
+    // Each node needs its own kubelet directory. An older agent would reject the flag, and an older cluster's recorded command lacks it.
+    if is_agent && let Some(data_dir) = args.iter().skip_while(|arg| *arg != "--data-dir").nth(1) {
+        child.env("BULKHEAD_KUBELET_DIR", Path::new(data_dir).join("kubelet"));
+    }
     let what = format!("failed to start {program}");
     let spawned = match netns {
         None => child.spawn(),
