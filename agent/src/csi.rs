@@ -1,5 +1,6 @@
 //! Connects the crate `agent-csi` to the controllers, and converts their API objects to its types.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use agent_csi::{
     Cluster, ClusterError, CsiError, DriverInfo, DriverPolicy, FsGroupPolicy, PodInfo, Timing, VolumeId,
     VolumeKind, VolumeManager, VolumeRequest, VolumeView,
 };
+use base::error_chain;
 use proto::state::v1::RegisteredDriver;
 use proto::v1::{ObjectMeta, Pod};
 use rpc::v1::CsiVolumeView;
@@ -14,6 +16,7 @@ use rpc::v1::CsiVolumeView;
 use crate::auth::csi_link::{CsiLink, CsiLinkError};
 use crate::events::Events;
 use crate::settings::Settings;
+use crate::watchdog::Watchdog;
 
 /// The longest delay of a machine shutdown for the teardown of volumes.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,8 +27,17 @@ pub(crate) fn recover_manager(
     settings: &Settings,
     link: CsiLink,
     events: Events,
+    watchdog: Watchdog,
 ) -> Result<VolumeManager, CsiError> {
-    let manager = create_manager(node, settings, Controllers { link, events });
+    let manager = create_manager(
+        node,
+        settings,
+        Controllers {
+            link,
+            events,
+            watchdog,
+        },
+    );
     // A pod with a directory gets an actor, which releases its volumes. A pod without one has no containers.
     manager.recover(|uid| settings.monitor_dir(uid).exists() || settings.pod_dir(uid).exists())?;
     Ok(manager)
@@ -47,7 +59,15 @@ pub(crate) async fn wait_for_teardown(manager: &VolumeManager, link: &CsiLink) {
 #[cfg(test)]
 pub(crate) fn disconnected_manager(settings: &Settings) -> VolumeManager {
     let (link, events) = (CsiLink::default(), Events::new("n1"));
-    create_manager("n1", settings, Controllers { link, events })
+    create_manager(
+        "n1",
+        settings,
+        Controllers {
+            link,
+            events,
+            watchdog: Watchdog::default(),
+        },
+    )
 }
 
 fn create_manager(node: &str, settings: &Settings, controllers: Controllers) -> VolumeManager {
@@ -58,6 +78,31 @@ fn create_manager(node: &str, settings: &Settings, controllers: Controllers) -> 
 struct Controllers {
     link: CsiLink,
     events: Events,
+    watchdog: Watchdog,
+}
+
+impl Controllers {
+    /// Returns a view that permits staging. If the watchdog covers the volume, the view is newer than the committed promise: until the
+    /// device runs, nothing limits the age of a view.
+    async fn acquire_view(&self, request: &VolumeRequest) -> Result<CsiVolumeView, ClusterError> {
+        let fetch = || async {
+            let view = self.link.acquire(&request.pod.uid, &request.pod_volume).await;
+            view.map_err(|error| ClusterError(error.to_string()))
+        };
+        let view = fetch().await?;
+        if view.attachment_uid.is_empty() || !view.volume.as_ref().is_some_and(model::csi::is_single_node) {
+            return Ok(view);
+        }
+        let name = model::csi::unique_volume_name(&request.id.driver, &request.id.handle);
+        match self.watchdog.cover(&name, &self.link) {
+            Ok(true) => fetch().await,
+            Ok(false) => Ok(view),
+            Err(error) => Err(ClusterError(format!(
+                "failed to arm the watchdog: {}",
+                error_chain(&error)
+            ))),
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -80,20 +125,21 @@ impl Cluster for Controllers {
         }
     }
 
+    async fn wait_for_update_period(&self, driver: &str) {
+        self.link.wait_for_update_period(driver).await;
+    }
+
     fn set_volumes_in_use(&self, volumes: Vec<VolumeId>) {
         let names = volumes
             .iter()
             .map(|id| model::csi::unique_volume_name(&id.driver, &id.handle));
-        self.link.set_volumes_in_use(names.collect());
+        let names = BTreeSet::from_iter(names);
+        self.watchdog.retain(&names, &self.link);
+        self.link.set_volumes_in_use(names);
     }
 
     async fn acquire(&self, request: &VolumeRequest) -> Result<VolumeView, ClusterError> {
-        let view = self.link.acquire(&request.pod.uid, &request.pod_volume).await;
-        convert_view(
-            &request.id,
-            request.kind,
-            view.map_err(|error| ClusterError(error.to_string()))?,
-        )
+        convert_view(&request.id, request.kind, self.acquire_view(request).await?)
     }
 
     async fn report_expansion(
@@ -178,6 +224,7 @@ fn convert_view(id: &VolumeId, kind: VolumeKind, view: CsiVolumeView) -> Result<
         expand_secrets: view.expand_secrets,
         tokens: view.service_account_tokens,
         expand_to_bytes: view.expand_to_bytes,
+        shared_bytes: view.shared_bytes,
         is_resizing: view.is_resizing,
     })
 }

@@ -29,6 +29,11 @@ pub(crate) fn open(settings: &Settings) -> Arc<DeviceManager> {
     })
 }
 
+/// Returns the handler for the device plugins whose sockets are in `plugins_registry`.
+pub(crate) fn registry_handler(devices: Arc<DeviceManager>) -> agent_csi::DevicePluginHandler {
+    Arc::new(move |resource, versions, socket| devices.register(resource, versions, socket))
+}
+
 /// Adds the plugins' resources to the node's capacity and allocatable amounts.
 pub(crate) fn add_to_status(devices: &DeviceManager, status: &mut NodeStatus) {
     let quantity = |count: usize| Quantity {

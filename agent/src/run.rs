@@ -46,6 +46,7 @@ use crate::pod_manager::{Inventory, PodManager, addressed_pods_for_policies};
 use crate::session::{Session, UpdateTargets};
 use crate::settings::Settings;
 use crate::volumes::VolumeStore;
+use crate::watchdog::{Watchdog, WatchdogError};
 use crate::{gc, ledger, network_reconciler, pressure, shutdown, subsystems};
 use agent_image::{ImageError, Registries, Store};
 
@@ -77,6 +78,9 @@ pub enum RunError {
     /// Without its records, the node could report a mounted volume as unused.
     #[error("failed to recover the node's CSI volumes")]
     Csi(#[from] agent_csi::CsiError),
+    /// Without its record, the node could stop a watchdog on which the controllers count.
+    #[error("failed to take over the watchdog")]
+    Watchdog(#[from] WatchdogError),
     /// The cgroup hierarchies cannot be found.
     #[error("failed to find the machine's cgroups")]
     Cgroup(#[from] runtime::cgroup::CgroupError),
@@ -125,6 +129,8 @@ pub struct RunOptions {
     pub address_given: bool,
     /// The port of the kubelet's metrics. 0: none.
     pub kubelet_port: u16,
+    /// The device that fences CSI volumes.
+    pub watchdog: Option<PathBuf>,
 }
 
 /// Runs the agent until `stop` resolves.
@@ -152,12 +158,17 @@ async fn run_until(mut options: RunOptions, stop: Boxed<()>) -> Result<(), RunEr
             address::detect_translation(settings.node_address, settings.underlay.nat);
     }
     prepare_paths(settings)?;
+    // The device may be running, and opening the stores can be slow.
+    let watchdog = Watchdog::start(options.watchdog.as_deref(), &settings.run_dir)?;
     let stores = open_stores(settings, &identity.cluster_id)?;
     let address = settings.metrics_address;
     let metrics_listener = TcpListener::bind(address).await;
     let metrics_listener = metrics_listener.map_err(|source| RunError::Listen { address, source })?;
-    let restored = restore_node(settings, link, stores).await?;
-    serve(restored, &options, metrics_listener, stop).await
+    let restored = restore_node(settings, link, stores, watchdog.clone()).await?;
+    let pods = restored.targets.pods.clone();
+    let result = serve(restored, &options, metrics_listener, stop).await;
+    watchdog.finish(pods.is_shutting_down()).await;
+    result
 }
 
 fn prepare_process() -> Result<(), RunError> {
@@ -230,6 +241,7 @@ async fn restore_node(
     settings: &Settings,
     link: Arc<ControllerLink>,
     stores: Stores,
+    watchdog: Watchdog,
 ) -> Result<RestoredNode, RunError> {
     let (name, ledger) = (link.identity().name, stores.ledger);
     let (facts, cluster) = watch::channel(ledger.cluster_settings()?);
@@ -253,12 +265,13 @@ async fn restore_node(
     };
     let open = stored_settings.filter(|_| opened.is_some());
     let (lease_sender, lease) = watch::channel(0);
+    watchdog.follow_lease(lease.clone());
     let (settled_sender, settled) = watch::channel(0);
     let (network_sender, network) = watch::channel(opened);
     let statuses = describe_node(&name, settings, &stores.layout, stores.idmapped_mounts);
     let (accounts, token_requests) = TokenClient::new(link.watch_identity());
     let (events, csi_link) = (Events::new(&name), CsiLink::new(link.clone()));
-    let csi = crate::csi::recover_manager(&name, settings, csi_link.clone(), events.clone())?;
+    let csi = crate::csi::recover_manager(&name, settings, csi_link.clone(), events.clone(), watchdog)?;
     let node = Arc::new(NodeContext {
         name: name.clone(),
         layout: stores.layout,
@@ -414,7 +427,7 @@ async fn serve(
         () = subsystems::run(shared.clone(), objects.subscribe(), reached_sender) => {}
         () = token_client::forward_requests(link.clone(), restored.token_requests) => {}
         () = node.csi_link.run() => {}
-        () = node.csi.run() => {}
+        () = node.csi.run(crate::devices::registry_handler(node.devices.clone())) => {}
         () = node.devices.clone().serve() => {}
         () = renew::run(link.clone()) => {}
         () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}

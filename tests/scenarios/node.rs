@@ -1,6 +1,6 @@
 //! Scenarios of one node: ledger recovery, finished pods, security contexts, and volumes after a restore.
 
-mod devices;
+pub(crate) mod devices;
 mod doctor;
 mod eviction;
 mod fencing;

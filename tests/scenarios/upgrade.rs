@@ -3,6 +3,7 @@
 mod interface;
 mod node_state;
 mod ownership;
+mod plugins;
 mod rollback;
 mod volume_operations;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::request::{PodInfo, VolumeId, VolumeRequest};
 
-/// The node's connection to the controllers. Every call is cancel-safe and has a timeout.
+/// The node's connection to the controllers. Every method is cancel-safe, and every call to a controller has a timeout.
 #[tonic::async_trait]
 pub trait Cluster: Send + Sync {
     /// Reports all registered drivers.
@@ -12,6 +12,9 @@ pub trait Cluster: Send + Sync {
 
     /// Fails if the cluster has rejected a reported driver. It succeeds while no controller is reachable.
     async fn confirm_driver(&self, name: &str) -> Result<(), ClusterError>;
+
+    /// Waits until the driver's volume limit must be queried again. For most drivers, this never returns.
+    async fn wait_for_update_period(&self, driver: &str);
 
     /// Reports all PersistentVolumes that must stay attached to this node.
     fn set_volumes_in_use(&self, volumes: Vec<VolumeId>);
@@ -78,6 +81,8 @@ pub struct VolumeView {
     pub tokens: String,
     /// The size to which the node must expand the volume, or 0.
     pub expand_to_bytes: i64,
+    /// The size of a volume that each node must expand for itself, while no expansion is in progress. Otherwise 0.
+    pub shared_bytes: i64,
     /// The resizer is still working, so a later view may request an expansion.
     pub is_resizing: bool,
 }

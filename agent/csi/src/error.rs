@@ -49,6 +49,12 @@ pub enum CsiError {
     Unsupported { reason: &'static str },
     #[error("the file system at {} does not respond; check its server", .path.display())]
     Unresponsive { path: PathBuf },
+    #[error("an earlier access to a volume has not returned; check the volume's server")]
+    Blocked,
+    #[error("the thread that accesses a volume failed")]
+    Thread(#[source] io::Error),
+    #[error("the device plugin is refused: {}", .0.message())]
+    DevicePlugin(tonic::Status),
     #[error("the volume is not published: {reason}")]
     NotPublished { reason: String },
     #[error("a worker of the agent died")]

@@ -4,6 +4,7 @@
 //! calls the driver until the request is fulfilled. The crate knows no API objects, and reaches the controllers through [`Cluster`].
 //! docs/internals/csi-node.md explains the guarantees.
 
+mod access;
 mod cluster;
 mod driver;
 mod error;
@@ -17,12 +18,14 @@ mod request;
 mod target;
 mod volume;
 
+pub use self::access::AccessThread;
 pub use self::cluster::{Cluster, ClusterError, DriverInfo, DriverPolicy, FsGroupPolicy, VolumeView};
 pub use self::driver::Usage;
 pub use self::error::CsiError;
 pub use self::layout::target_path;
 pub use self::manager::{Timing, VolumeManager};
 pub use self::mounts::make_shared;
+pub use self::registration::DevicePluginHandler;
 pub use self::request::{PodInfo, Publication, VolumeId, VolumeKind, VolumeRequest};
 pub use self::target::Progress;
 

@@ -16,7 +16,7 @@ use crate::error::{CsiError, file_error};
 use crate::layout::{TargetKey, check_name, create_directories};
 use crate::mounts::MountTable;
 use crate::record::{Record, RecordStore, TargetState};
-use crate::registration::{REGISTRY_DIR, Registry};
+use crate::registration::{DevicePluginHandler, REGISTRY_DIR, Registry};
 use crate::request::{Publication, VolumeKind, VolumeRequest};
 use crate::target::{Goal, Progress, Target, not_requested};
 use crate::volume::{Host, VOLUMES_MAX, Volume};
@@ -128,6 +128,11 @@ impl VolumeManager {
                 }
             }
             let volume = Arc::new(Volume::new(Arc::clone(&self.host), record.clone()).into());
+            for key in record.watched.iter().filter(|key| record.state(key).is_none()) {
+                let (host, id) = (Arc::clone(&self.host), record.id.clone());
+                let target = Target::new(host, key.clone(), id, Arc::clone(&volume), None);
+                self.start(&mut self.lock(), target, Goal::Released);
+            }
             for (key, state) in record.targets {
                 let publication = match state {
                     TargetState::Published(publication) => Some(publication),
@@ -151,9 +156,9 @@ impl VolumeManager {
         Ok(())
     }
 
-    /// Registers drivers until the future is dropped.
-    pub async fn run(&self) {
-        Box::pin(Arc::clone(&self.host.registry).run()).await;
+    /// Registers the plugins in `plugins_registry` until the future is dropped.
+    pub async fn run(&self, devices: DevicePluginHandler) {
+        Box::pin(Arc::clone(&self.host.registry).run(devices)).await;
     }
 
     /// Starts publishing a volume, or updates the request. The volume stays published until [`Self::release`].
@@ -230,6 +235,31 @@ impl VolumeManager {
     pub async fn verify(&self, pod_uid: &str, name: &str) -> Result<Publication, CsiError> {
         let target = find(&self.lock(), pod_uid, name).ok_or_else(not_requested)?;
         target.verify().await
+    }
+
+    /// Waits for work on a pod's volumes, for as long as all of them respond. There is no fixed timeout, because changing the
+    /// ownership of a large volume can take hours.
+    pub async fn while_responsive<T>(
+        &self,
+        pod_uid: &str,
+        work: impl Future<Output = Result<T, CsiError>>,
+    ) -> Result<T, CsiError> {
+        let failure = async {
+            loop {
+                tokio::time::sleep(self.host.registry.timing.probe_timeout).await;
+                let targets = self.lock().get(pod_uid).cloned().unwrap_or_default();
+                for target in targets {
+                    if let Err(error) = target.probe().await {
+                        return error;
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            result = work => result,
+            error = failure => Err(error),
+        }
     }
 
     /// Returns the UIDs of the pods that have volumes.

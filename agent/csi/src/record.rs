@@ -34,6 +34,12 @@ pub(crate) struct Record {
     pub(crate) staged_for: Option<TargetKey>,
     /// The last target stays in this list until the volume is unstaged.
     pub(crate) targets: Vec<(TargetKey, TargetState)>,
+    /// The size at which this node mounted a shared volume, or to which it has expanded the volume.
+    pub(crate) mounted_bytes: i64,
+    /// A call that mounts may still be running in the driver.
+    pub(crate) has_uncertain_call: bool,
+    /// The released targets that such a call could still mount. They do not keep the volume in use.
+    pub(crate) watched: Vec<TargetKey>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -54,6 +60,9 @@ impl Record {
             mount_label: None,
             staged_for: None,
             targets: Vec::new(),
+            mounted_bytes: 0,
+            has_uncertain_call: false,
+            watched: Vec::new(),
         }
     }
 
@@ -112,7 +121,7 @@ impl RecordStore {
         let name = sha256_hex(&format!("{}/{}", record.id.driver, record.id.handle));
         for directory in &self.directories {
             let path = directory.join(&name).with_extension(EXTENSION);
-            if record.targets.is_empty() {
+            if record.targets.is_empty() && record.watched.is_empty() {
                 remove_entry(&path.with_extension("tmp"))?;
                 remove_entry(&path)?;
                 continue;
@@ -138,7 +147,8 @@ fn decode(bytes: &[u8]) -> Option<Record> {
         .targets
         .iter()
         .map(|(key, _)| key)
-        .chain(&record.staged_for);
+        .chain(&record.staged_for)
+        .chain(&record.watched);
     let names = keys.flat_map(|key| [&key.pod_uid, &key.name]);
     let has_valid_names = names
         .chain([&record.id.driver])

@@ -1,4 +1,4 @@
-//! Registers the drivers whose sockets appear in `plugins_registry`.
+//! Registers the drivers whose sockets appear in `plugins_registry`. Device plugins may use that directory too.
 //!
 //! A driver stays registered while its registration socket exists. During an upgrade two sockets can announce the same driver, and
 //! the newer one is used.
@@ -36,6 +36,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause between a change and its scan. It combines bursts, and lets a plugin get from bind(2) to listen(2).
 const SCAN_DELAY: Duration = Duration::from_millis(20);
 
+/// Registers a device plugin, given its resource, its API versions and its socket.
+pub type DevicePluginHandler =
+    Arc<dyn Fn(&str, &[String], PathBuf) -> Result<(), tonic::Status> + Send + Sync>;
+
 pub(crate) struct Registry {
     pub(crate) kubelet: KubeletDir,
     pub(crate) cluster: Arc<dyn Cluster>,
@@ -54,7 +58,7 @@ pub(crate) struct Socket {
     path: PathBuf,
 }
 
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct Registration {
     info: DriverInfo,
     endpoint: PathBuf,
@@ -71,12 +75,13 @@ impl Registry {
     }
 
     /// Follows the directory until the future is dropped.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>, devices: DevicePluginHandler) {
         let mut watcher = Watcher::new(self.kubelet.path().join(REGISTRY_DIR));
         let mut found = watcher.scan().await;
         // The first report includes the running drivers, so that an agent's restart does not remove them from the CSINode.
         let running = found.iter().take(DRIVERS_MAX).map(async |socket| {
-            let described = timeout(self.timing.probe_timeout, self.describe(socket)).await;
+            let describing = async { self.describe(socket, self.identify(socket).await?).await };
+            let described = timeout(self.timing.probe_timeout, describing).await;
             (socket.clone(), described.ok().and_then(Result::ok)) // `register` repeats the calls and reports a failure
         });
         let running = Vec::from_iter(running);
@@ -96,8 +101,11 @@ impl Registry {
             });
             tasks.retain(|socket, _| found.contains(socket));
             for socket in found {
-                let start =
-                    |socket: &Socket| tokio::spawn(Arc::clone(&self).register_with_retries(socket.clone()));
+                let start = |socket: &Socket| {
+                    tokio::spawn(
+                        Arc::clone(&self).register_with_retries(socket.clone(), Arc::clone(&devices)),
+                    )
+                };
                 tasks
                     .entry(socket)
                     .or_insert_with_key(|socket| AbortOnDropHandle::new(start(socket)));
@@ -107,9 +115,9 @@ impl Registry {
         }
     }
 
-    async fn register_with_retries(self: Arc<Self>, socket: Socket) {
+    async fn register_with_retries(self: Arc<Self>, socket: Socket, devices: DevicePluginHandler) {
         let (mut retries, mut last_cause) = (0, String::new());
-        while let Err(error) = self.register_and_notify(&socket).await {
+        while let Err(error) = self.register_and_notify(&socket, &devices).await {
             let cause = error_chain(&error);
             if cause != last_cause {
                 tracing::warn!(
@@ -121,11 +129,35 @@ impl Registry {
             sleep(self.timing.backoff.delay(retries)).await;
             (retries, last_cause) = (retries.saturating_add(1), cause);
         }
-        tracing::info!("registered the CSI driver at {}", socket.path.display());
+        tracing::info!("registered the plugin at {}", socket.path.display());
+        let Some(driver) = self.sockets.borrow().get(&socket).cloned().flatten() else {
+            return;
+        };
+        loop {
+            self.cluster.wait_for_update_period(&driver.info.name).await;
+            if let Err(error) = self.update_limit(&socket, driver.clone()).await {
+                let cause = error_chain(&error);
+                tracing::warn!(cause, "failed to update the volume limit of {}", driver.info.name);
+            }
+        }
     }
 
-    async fn register_and_notify(&self, socket: &Socket) -> Result<(), CsiError> {
-        let result = self.register(socket).await;
+    /// Only the limit can change: existing attachments depend on the node's ID and topology.
+    async fn update_limit(&self, socket: &Socket, mut driver: Registration) -> Result<(), CsiError> {
+        driver.info.max_volumes = self
+            .query_node(&driver.endpoint)
+            .await?
+            .max_volumes_per_node
+            .max(0);
+        self.set_registration(socket, Some(driver))
+    }
+
+    async fn register_and_notify(
+        &self,
+        socket: &Socket,
+        devices: &DevicePluginHandler,
+    ) -> Result<(), CsiError> {
+        let result = self.register(socket, devices).await;
         if result.is_err() {
             self.set_registration(socket, None)?;
         }
@@ -143,33 +175,53 @@ impl Registry {
         result.and(notified)
     }
 
-    async fn register(&self, socket: &Socket) -> Result<(), CsiError> {
-        let registration = self.describe(socket).await?;
+    async fn register(&self, socket: &Socket, devices: &DevicePluginHandler) -> Result<(), CsiError> {
+        let plugin = self.identify(socket).await?;
+        if plugin.r#type == "DevicePlugin" {
+            let endpoint = self.endpoint(socket, &plugin);
+            return devices(&plugin.name, &plugin.supported_versions, endpoint)
+                .map_err(CsiError::DevicePlugin);
+        }
+        let registration = self.describe(socket, plugin).await?;
         let name = registration.info.name.clone();
         self.set_registration(socket, Some(registration))?;
         Ok(self.cluster.confirm_driver(&name).await?)
     }
 
-    async fn describe(&self, socket: &Socket) -> Result<Registration, CsiError> {
+    async fn identify(&self, socket: &Socket) -> Result<PluginInfo, CsiError> {
         let registrar = Connection::new(&socket.path, self.timing.call_timeout);
-        let plugin: PluginInfo = registrar
+        registrar
             .call("/pluginregistration.Registration/GetInfo", ())
-            .await?;
+            .await
+    }
+
+    fn endpoint(&self, socket: &Socket, plugin: &PluginInfo) -> PathBuf {
+        match plugin.endpoint.trim_start_matches("unix://") {
+            "" => socket.path.clone(),
+            endpoint => self.kubelet.to_host(endpoint),
+        }
+    }
+
+    async fn query_node(&self, endpoint: &Path) -> Result<NodeGetInfoResponse, CsiError> {
+        let driver = Connection::new(endpoint, self.timing.call_timeout);
+        driver.call("/csi.v1.Node/NodeGetInfo", ()).await
+    }
+
+    async fn describe(&self, socket: &Socket, plugin: PluginInfo) -> Result<Registration, CsiError> {
         let require =
             |condition: bool, reason| condition.then_some(()).ok_or(CsiError::Unsupported { reason });
         let is_v1 = |version: &String| version.trim_start_matches('v').starts_with("1.");
-        require(plugin.r#type == "CSIPlugin", "its type is not CSIPlugin")?;
+        require(
+            plugin.r#type == "CSIPlugin",
+            "its type is not CSIPlugin or DevicePlugin",
+        )?;
         require(
             plugin.supported_versions.iter().any(is_v1),
             "it does not offer CSI 1.x",
         )?;
         check_name(&plugin.name)?;
-        let endpoint = match plugin.endpoint.trim_start_matches("unix://") {
-            "" => socket.path.clone(),
-            endpoint => self.kubelet.to_host(endpoint),
-        };
-        let driver = Connection::new(&endpoint, self.timing.call_timeout);
-        let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", ()).await?;
+        let endpoint = self.endpoint(socket, &plugin);
+        let node = self.query_node(&endpoint).await?;
         require(!node.node_id.is_empty(), "NodeGetInfo returned no node ID")?;
         let info = DriverInfo {
             name: plugin.name,

@@ -9,12 +9,13 @@ use std::time::Duration;
 use base::error_chain;
 use futures_util::FutureExt;
 use rustix::io::Errno;
-use tokio::sync::{Mutex, Notify, oneshot, watch};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::access::AccessThread;
 use crate::cluster::VolumeView;
 use crate::driver::Usage;
-use crate::error::{CsiError, file_error};
+use crate::error::CsiError;
 use crate::layout::TargetKey;
 use crate::mounts::MountTable;
 use crate::record::TargetState;
@@ -57,8 +58,7 @@ pub(crate) struct Target {
     /// Notified when the goal changes or the mount is found broken.
     wake: Notify,
     is_broken: AtomicBool,
-    /// Held by the thread that probes the mount, so a dead server costs only one thread.
-    probe_turn: Arc<Mutex<()>>,
+    probe_thread: AccessThread,
 }
 
 impl Target {
@@ -83,7 +83,7 @@ impl Target {
             status: watch::Sender::new(status),
             wake: Notify::new(),
             is_broken: AtomicBool::new(false),
-            probe_turn: Arc::default(),
+            probe_thread: AccessThread::default(),
         }
     }
 
@@ -158,10 +158,8 @@ impl Target {
                 Goal::Unchanged => Ok(Duration::MAX),
                 Goal::Published(request) => self.maintain(&goal, request, &mut settled).await,
                 Goal::Released => match self.tear_down().await {
-                    Ok(Some(call)) if call.elapsed() < registry.timing.late_mount_window => {
-                        Ok(registry.timing.probe_timeout)
-                    }
-                    Ok(_) => return,
+                    Ok(true) => Ok(registry.timing.probe_timeout),
+                    Ok(false) => return,
                     Err(error) => Err(error),
                 },
             };
@@ -245,7 +243,7 @@ impl Target {
             _ => volume.publish(&self.key, request, &view).await?,
         };
         // A pod starts after the first attempt to expand its volume, even if that fails.
-        let expansion = match view.expand_to_bytes > 0 && !request.read_only && !view.read_only {
+        let expansion = match !request.read_only && !view.read_only {
             true => Some(volume.expand(&self.key, request, &view).await),
             false => None,
         };
@@ -257,10 +255,10 @@ impl Target {
         });
         if let Some(result) = expansion {
             let failure = result.as_ref().err().map(error_chain);
-            let reported = registry
-                .cluster
-                .report_expansion(request, view.expand_to_bytes, failure)
-                .await;
+            let reported = match view.expand_to_bytes {
+                0 => Ok(()),
+                bytes => registry.cluster.report_expansion(request, bytes, failure).await,
+            };
             result?;
             reported?;
         }
@@ -288,35 +286,27 @@ impl Target {
         Ok(Some(view))
     }
 
-    /// Returns the time of the volume's last uncertain call. The pod waits only for unpublishing, as with the kubelet.
-    async fn tear_down(&self) -> Result<Option<Instant>, CsiError> {
+    /// Returns whether a late call could still mount the target. The pod waits only for unpublishing, as with the kubelet.
+    async fn tear_down(&self) -> Result<bool, CsiError> {
         let mut volume = self.volume.lock().await;
         volume.unpublish(&self.key).await?;
         self.update(&Goal::Released, |status| status.progress = Progress::Done);
         volume.release(&self.key).await?;
-        Ok(volume.last_uncertain_call)
+        Ok(volume.record.watched.contains(&self.key))
     }
 
-    /// Calls statfs(2), which network and FUSE file systems send to their server. The thread is not one of tokio's, because the
-    /// runtime waits for its threads when the agent exits.
-    async fn probe(&self) -> Result<Result<(), Errno>, CsiError> {
+    /// Calls statfs(2), which network and FUSE file systems send to their server.
+    pub(crate) async fn probe(&self) -> Result<Result<(), Errno>, CsiError> {
         let registry = &self.host.registry;
         let path = registry.kubelet.path().join(self.key.target().path);
-        let unresponsive = || CsiError::Unresponsive { path: path.clone() };
-        let turn = Arc::clone(&self.probe_turn)
-            .try_lock_owned()
-            .map_err(|_| unresponsive())?;
-        let ((sender, receiver), probed) = (oneshot::channel(), path.clone());
-        let thread = std::thread::Builder::new().spawn(move || {
-            let result = rustix::fs::statfs(&probed).map(drop);
-            drop(turn);
-            if sender.send(result).is_err() {
-                tracing::info!("the delayed probe of {} has returned", probed.display());
-            }
-        });
-        thread.map_err(file_error("start a thread to probe", &path))?;
-        let response = timeout(registry.timing.probe_timeout, receiver).await;
-        response.ok().and_then(Result::ok).ok_or_else(unresponsive)
+        let probed = path.clone();
+        let response = self
+            .probe_thread
+            .run(move || rustix::fs::statfs(&probed).map(drop));
+        match timeout(registry.timing.probe_timeout, response).await {
+            Err(_) | Ok(Err(CsiError::Blocked)) => Err(CsiError::Unresponsive { path }),
+            Ok(result) => result,
+        }
     }
 
     fn report_failure(&self, goal: &Goal, error: &CsiError) {

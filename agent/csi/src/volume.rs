@@ -74,22 +74,24 @@ pub(crate) struct Volume {
     /// Whether this process's NodeStageVolume created a mount. `None` if the call must be sent, or repeated after a failure.
     staging_is_mount: Option<bool>,
     /// The last time at which a call that mounts may still have been running in the driver.
-    pub(crate) last_uncertain_call: Option<Instant>,
+    last_uncertain_call: Option<Instant>,
 }
 
 impl Volume {
     pub(crate) fn new(host: Arc<Host>, record: Record) -> Self {
         // The previous agent may have exited during a call.
-        let is_unfinished = record
-            .targets
-            .iter()
-            .any(|(_, state)| !matches!(state, TargetState::Published(_)));
+        let is_unfinished = record.has_uncertain_call
+            || record
+                .targets
+                .iter()
+                .any(|(_, state)| !matches!(state, TargetState::Published(_)));
+        let is_same_boot = host.boot_id.get() == Some(&record.boot_id);
         Self {
             host,
             record,
             saved: None,
             staging_is_mount: None,
-            last_uncertain_call: is_unfinished.then(Instant::now),
+            last_uncertain_call: (is_unfinished && is_same_boot).then(Instant::now),
         }
     }
 
@@ -130,6 +132,9 @@ impl Volume {
             capabilities: &driver.capabilities().await?,
         };
         self.remove_incompatible_mounts(key, &parameters).await?;
+        if self.record.staged_for.is_none() && self.record.active_targets().next().is_none() {
+            self.record.mounted_bytes = view.shared_bytes;
+        }
         let before = self.record.state(key).unwrap_or(TargetState::Reserved);
         if !matches!(before, TargetState::Published(_)) {
             // A pod with `nodeName` bypasses the scheduler's check.
@@ -200,6 +205,11 @@ impl Volume {
             self.unstage(key).await?;
         }
         self.record.targets.retain(|(other, _)| other != key);
+        if !self.has_uncertain_call() {
+            self.record.watched.retain(|other| other != key);
+        } else if !self.record.watched.contains(key) {
+            self.record.watched.push(key.clone());
+        }
         self.save_or_log().await;
         if self.record.targets.is_empty() {
             self.host.update_in_use(|in_use| in_use.remove(&self.record.id));
@@ -207,13 +217,18 @@ impl Volume {
         Ok(())
     }
 
-    /// Expands a published volume. Without the capability, the driver's controller has already done all the work.
+    /// Expands a published volume if that is due. Without the capability, the driver's controller has already done all the work.
     pub(crate) async fn expand(
-        &self,
+        &mut self,
         key: &TargetKey,
         request: &VolumeRequest,
         view: &VolumeView,
     ) -> Result<(), CsiError> {
+        let required_bytes = match view.expand_to_bytes {
+            0 if view.shared_bytes <= self.record.mounted_bytes => return Ok(()),
+            0 => view.shared_bytes,
+            bytes => bytes,
+        };
         let driver = self.connect()?;
         let parameters = Parameters {
             request,
@@ -226,14 +241,15 @@ impl Volume {
         let call = NodeExpandVolumeRequest {
             volume_id: self.record.id.handle.clone(),
             volume_path: self.host.driver_path(&key.target()),
-            capacity_range: Some(CapacityRange {
-                required_bytes: view.expand_to_bytes,
-            }),
+            capacity_range: Some(CapacityRange { required_bytes }),
             staging_target_path: self.staging_path(),
             volume_capability: Some(parameters.volume_capability()),
             secrets: view.expand_secrets.clone(),
         };
-        driver.call("/csi.v1.Node/NodeExpandVolume", call).await
+        driver.call::<()>("/csi.v1.Node/NodeExpandVolume", call).await?;
+        self.record.mounted_bytes = required_bytes;
+        self.save_or_log().await;
+        Ok(())
     }
 
     pub(crate) async fn measure(&self, key: &TargetKey) -> Result<Option<Usage>, CsiError> {
@@ -378,6 +394,12 @@ impl Volume {
         error.is_final() && matches!(self.is_mounted(point).await, Ok(false))
     }
 
+    fn has_uncertain_call(&self) -> bool {
+        let window = self.host.registry.timing.late_mount_window;
+        self.last_uncertain_call
+            .is_some_and(|call| call.elapsed() < window)
+    }
+
     async fn is_mounted(&self, point: &MountPoint) -> Result<bool, CsiError> {
         Ok(self
             .host
@@ -419,6 +441,7 @@ impl Volume {
 
     async fn save(&mut self) -> Result<(), CsiError> {
         self.record.boot_id = self.host.boot_id.get().cloned().unwrap_or_default();
+        self.record.has_uncertain_call = self.has_uncertain_call();
         if self.saved.as_ref() != Some(&self.record) {
             self.saved = None;
             let (store, record) = (self.host.store.clone(), self.record.clone());

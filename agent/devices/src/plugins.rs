@@ -42,7 +42,7 @@ impl DeviceManager {
             let result = match call.method.as_str() {
                 protocol::REGISTER => call
                     .decode()
-                    .and_then(|request| self.register(request, &directory)),
+                    .and_then(|request| self.handle_register(request, &directory)),
                 _ => Err(call.unimplemented()),
             };
             std::future::ready(result.map(|()| Reply::message(&())))
@@ -50,10 +50,29 @@ impl DeviceManager {
         agent_plugin::serve(listener, handler).await;
     }
 
+    fn handle_register(self: &Arc<Self>, request: RegisterRequest, directory: &Path) -> Result<(), Status> {
+        let endpoint = &request.endpoint;
+        if Path::new(endpoint).file_name() != Some(endpoint.as_ref()) {
+            let message = format!("endpoint {endpoint:?} is not the name of a file in {PLUGIN_DIR}");
+            return Err(Status::invalid_argument(message));
+        }
+        self.register(
+            &request.resource_name,
+            &[request.version],
+            directory.join(endpoint),
+        )
+    }
+
     /// Starts to watch a plugin, which replaces any earlier plugin of its resource.
-    fn register(self: &Arc<Self>, request: RegisterRequest, directory: &Path) -> Result<(), Status> {
-        self.validate(&request).map_err(Status::invalid_argument)?;
-        let (name, most) = (request.resource_name, self.config.resources_max);
+    pub fn register(
+        self: &Arc<Self>,
+        resource: &str,
+        versions: &[String],
+        socket: PathBuf,
+    ) -> Result<(), Status> {
+        self.validate(resource, versions)
+            .map_err(Status::invalid_argument)?;
+        let (name, most) = (resource.to_owned(), self.config.resources_max);
         let mut resources = lock(&self.resources);
         if !resources.contains_key(&name) && resources.len() + self.config.static_resources.len() >= most {
             let expired = resources
@@ -64,31 +83,22 @@ impl DeviceManager {
             })?;
             expired.watcher.inspect(|watcher| watcher.abort());
         }
-        tracing::info!(
-            resource = name,
-            socket = request.endpoint,
-            "a device plugin has registered"
-        );
+        tracing::info!(resource = name, ?socket, "a device plugin has registered");
         let previous = resources.remove(&name);
         let mut resource = Resource::disconnected(previous.as_ref().map_or(0, |previous| previous.capacity));
         previous
             .and_then(|previous| previous.watcher)
             .inspect(|watcher| watcher.abort());
-        let watcher = tokio::spawn(Arc::clone(self).watch(name.clone(), directory.join(request.endpoint)));
+        let watcher = tokio::spawn(Arc::clone(self).watch(name.clone(), socket));
         resource.watcher = Some(watcher.abort_handle());
         resources.insert(name, resource);
         Ok(())
     }
 
-    fn validate(&self, request: &RegisterRequest) -> Result<(), String> {
-        let RegisterRequest {
-            version,
-            endpoint,
-            resource_name: name,
-        } = request;
-        if version != protocol::VERSION {
+    fn validate(&self, name: &str, versions: &[String]) -> Result<(), String> {
+        if !versions.iter().any(|version| version == protocol::VERSION) {
             return Err(format!(
-                "API version {version:?} is not supported; use {}",
+                "the API versions {versions:?} are not supported; use {}",
                 protocol::VERSION
             ));
         }
@@ -100,11 +110,6 @@ impl DeviceManager {
         if self.config.static_resources.contains(name) {
             return Err(format!(
                 "the agent offers {name} through --resource; remove that setting"
-            ));
-        }
-        if Path::new(endpoint).file_name() != Some(endpoint.as_ref()) {
-            return Err(format!(
-                "endpoint {endpoint:?} is not the name of a file in {PLUGIN_DIR}"
             ));
         }
         Ok(())

@@ -70,6 +70,8 @@ struct LocalState {
     generation: u64,
     drivers: Option<Vec<RegisteredDriver>>,
     volumes: Option<BTreeSet<String>>,
+    watchdog_volumes: Vec<String>,
+    watchdog_reset_ms: u32,
     /// The cluster has an earlier report, so even an empty report must be sent.
     has_reported: bool,
 }
@@ -78,6 +80,7 @@ struct LocalState {
 struct CommittedState {
     generation: u64,
     refused_drivers: BTreeMap<String, String>,
+    update_period_seconds: BTreeMap<String, i64>,
     /// The last failure since that generation.
     failure: Option<CsiLinkError>,
 }
@@ -100,6 +103,11 @@ impl CsiLink {
         self.update(|local| local.volumes = Some(names));
     }
 
+    /// Sets the volumes that the armed watchdog covers, and the longest time from the expiry of the lease to the reset.
+    pub(crate) fn set_watchdog_promise(&self, volumes: Vec<String>, reset_ms: u32) {
+        self.update(|local| (local.watchdog_volumes, local.watchdog_reset_ms) = (volumes, reset_ms));
+    }
+
     /// Repeats the report for a new session, because the cluster may have been restored from a backup.
     pub(crate) fn report_again(&self, stored_reports: u64) {
         self.local.send_modify(|local| {
@@ -113,6 +121,27 @@ impl CsiLink {
         self.wait_until_committed().await?;
         let refusal = self.committed.borrow().refused_drivers.get(name).cloned();
         refusal.map_or(Ok(()), |reason| Err(CsiLinkError::Refused(reason)))
+    }
+
+    /// Waits for the driver's `nodeAllocatableUpdatePeriodSeconds`. Each committed report can set, change or remove that period.
+    pub(crate) async fn wait_for_update_period(&self, driver: &str) {
+        let (start, mut committed) = (Instant::now(), self.committed.subscribe());
+        loop {
+            let seconds = committed
+                .borrow_and_update()
+                .update_period_seconds
+                .get(driver)
+                .copied();
+            let period = seconds.map_or(Duration::MAX, |seconds| {
+                Duration::from_secs(seconds.unsigned_abs())
+            });
+            if timeout(period.saturating_sub(start.elapsed()), committed.changed())
+                .await
+                .is_err()
+            {
+                return;
+            }
+        }
     }
 
     /// Returns the view of a volume once the node may stage and publish it. The volume then stays attached until it leaves the set of
@@ -171,6 +200,8 @@ impl CsiLink {
                     volumes_in_use: volumes.into_iter().collect(),
                     drivers_known: local.drivers.is_some(),
                     drivers: local.drivers.unwrap_or_default(),
+                    watchdog_volumes: local.watchdog_volumes,
+                    watchdog_reset_ms: local.watchdog_reset_ms,
                 };
                 uses_csi |=
                     local.has_reported || !report.volumes_in_use.is_empty() || !report.drivers.is_empty();
@@ -204,6 +235,7 @@ impl CsiLink {
                 *committed = CommittedState {
                     generation,
                     refused_drivers: response.refused_drivers,
+                    update_period_seconds: response.update_period_seconds,
                     failure: None,
                 };
                 true
@@ -350,6 +382,23 @@ mod tests {
             }
         };
         controller.serve(&link, test).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_set_the_update_period_without_restarting_it() {
+        let (link, start) = (CsiLink::default(), Instant::now());
+        let mut waiting = std::pin::pin!(link.wait_for_update_period("disks"));
+        for seconds in [i64::MAX, 100, 60] {
+            timeout(Duration::from_secs(15), &mut waiting).await.unwrap_err();
+            let response = CsiReportResponse {
+                committed: true,
+                update_period_seconds: [("disks".to_owned(), seconds)].into(),
+                ..Default::default()
+            };
+            link.record_result(1, Ok(response));
+        }
+        waiting.await;
+        assert_eq!(start.elapsed().as_secs(), 60);
     }
 
     #[tokio::test(start_paused = true)]

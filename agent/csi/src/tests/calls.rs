@@ -350,3 +350,20 @@ fn kubelet_directory_becomes_one_shared_mount() {
     node.release("a");
     node.assert_clean();
 }
+
+#[test]
+fn shared_volume_is_expanded_once_after_another_node_has_completed_the_claim() {
+    let mut node = Node::start();
+    node.state().capabilities.push(Capability::ExpandVolume);
+    node.state().view.shared_bytes = 1;
+    node.publish(request("a"));
+    assert!(node.state().expands.is_empty());
+    node.restart(&["a"]);
+    node.state().view.shared_bytes = 2;
+    node.publish(request("a"));
+    node.wait("the expansion", |state| !state.expands.is_empty());
+    node.publish(request("b"));
+    let state = node.state();
+    assert_eq!(state.expands[0].capacity_range.unwrap().required_bytes, 2);
+    assert_eq!((state.expands.len(), state.expansions.len()), (1, 0));
+}

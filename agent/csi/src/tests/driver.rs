@@ -47,6 +47,9 @@ pub(super) struct State {
     pub(super) granted: BTreeSet<String>,
     pub(super) expansions: Vec<(i64, Option<String>)>,
     pub(super) warnings: Vec<&'static str>,
+    pub(super) max_volumes: i64,
+    pub(super) update_period: Arc<tokio::sync::Notify>,
+    pub(super) device_plugins: Vec<(String, std::path::PathBuf)>,
 }
 
 pub(super) struct Backend {
@@ -82,6 +85,7 @@ impl Backend {
             "NodeGetInfo" => {
                 return Ok(Reply::message(&NodeGetInfoResponse {
                     node_id,
+                    max_volumes_per_node: self.lock().max_volumes,
                     ..Default::default()
                 }));
             }
@@ -190,6 +194,11 @@ impl Cluster for Backend {
         (name != "refused")
             .then_some(())
             .ok_or(ClusterError("forbidden label".to_owned()))
+    }
+
+    async fn wait_for_update_period(&self, _: &str) {
+        let period = Arc::clone(&self.lock().update_period);
+        period.notified().await;
     }
 
     fn set_volumes_in_use(&self, volumes: Vec<VolumeId>) {

@@ -176,16 +176,17 @@ fn hanging_call_delays_only_its_own_volume() {
 }
 
 #[test]
-fn mount_that_appears_after_a_timeout_and_the_teardown_is_undone() {
+fn mount_that_appears_after_a_timeout_and_the_teardown_is_undone_even_by_the_next_agent() {
     let mut node = Node::start();
     (node.timing.call_timeout, node.timing.probe_timeout) =
         (Duration::from_millis(500), Duration::from_millis(100));
+    node.timing.late_mount_window = Duration::MAX;
     node.restart(&[]);
     node.state().faults.insert("Publish", Fault::HangBefore);
     node.submit(request("a")).unwrap();
     node.wait_for_failure("a", "NodePublishVolume failed with DeadlineExceeded");
     node.release("a");
-    node.assert_clean();
+    node.wait("the teardown", |state| state.in_use.is_empty());
     let staging = node
         .backend
         .kubelet
@@ -204,7 +205,11 @@ fn mount_that_appears_after_a_timeout_and_the_teardown_is_undone() {
         };
         wait_until("the late mount", || fs::create_dir_all(&path).is_ok() && mount());
         wait_until("its removal", || !path.exists());
+        node.wait("the teardown", |state| state.in_use.is_empty());
+        node.restart(&[]);
     }
+    node.timing.late_mount_window = Duration::ZERO;
+    node.restart(&[]);
     node.assert_clean();
 }
 
@@ -307,6 +312,13 @@ fn dead_file_system_blocks_neither_a_restart_nor_the_teardown() {
         node.restart(&["a"]);
         assert!(matches!(node.verify("a"), Err(CsiError::Unresponsive { .. })));
     }
+    let (thread, path) = (AccessThread::default(), node.target("a"));
+    let access = thread.run(move || path.join("file").exists());
+    let result = node.block_on(node.manager().while_responsive("a", access));
+    assert!(matches!(result, Err(CsiError::Unresponsive { .. })));
+    assert!(matches!(node.block_on(thread.run(|| ())), Err(CsiError::Blocked)));
     node.release("a");
     node.assert_clean();
+    drop(server);
+    wait_until("the access to return", || thread.check_idle().is_ok());
 }

@@ -100,6 +100,7 @@ impl Node {
         let kubelet = KubeletDir::new(top.path().canonicalize().unwrap().join("kubelet dir"));
         let timing = Timing {
             probe_timeout: TIMEOUT,
+            late_mount_window: Duration::ZERO,
             refresh_interval: Duration::from_millis(20),
             backoff: Backoff::from_millis(5, 200),
             ..Timing::default()
@@ -160,7 +161,12 @@ impl Node {
             .block_on(async { manager.recover(|uid| pods.contains(&uid)) })
             .unwrap();
         let running = manager.clone();
-        runtime.spawn(async move { running.run().await });
+        let backend = Arc::clone(&self.backend);
+        let devices: DevicePluginHandler = Arc::new(move |resource, _, socket| {
+            backend.lock().device_plugins.push((resource.to_owned(), socket));
+            Ok(())
+        });
+        runtime.spawn(async move { running.run(devices).await });
         self.agent = Some((runtime, manager));
     }
 

@@ -142,3 +142,37 @@ fn drivers_and_directory_entries_are_limited() {
         ENTRIES_MAX
     );
 }
+
+#[test]
+fn volume_limit_is_updated_after_each_period() {
+    let node = Node::start();
+    for limit in [5, 3] {
+        node.state().max_volumes = limit;
+        node.state().update_period.notify_one();
+        node.wait("the limit", |state| {
+            state.drivers.last().unwrap()[0].max_volumes == limit
+        });
+    }
+}
+
+#[test]
+fn device_plugin_registers_with_each_agent_and_is_no_driver() {
+    let (mut node, socket) = (Node::without_driver(), "plugins_registry/gpu.sock");
+    node.serve(
+        socket,
+        PluginInfo {
+            r#type: "DevicePlugin".into(),
+            ..plugin("example.com/gpu")
+        },
+    );
+    node.wait("the result", |state| {
+        state.notifications.iter().any(|status| status.plugin_registered)
+    });
+    node.restart(&[]);
+    node.wait("the second registration", |state| state.device_plugins.len() >= 2);
+    assert_eq!(
+        node.state().device_plugins[1],
+        ("example.com/gpu".to_owned(), node.path(socket))
+    );
+    assert!(node.state().drivers.iter().all(Vec::is_empty));
+}

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use agent_csi::{Progress, Publication};
 use base::error_chain;
+use proto::v1::volume::Source;
 use proto::v1::{Container, Pod};
 use tokio::time::{Instant, sleep_until};
 
-use super::execute::{FAILED_KILL, FAILED_MOUNT, blocking};
+use super::execute::{FAILED_KILL, FAILED_MOUNT, blocking, step_error};
 use crate::pod::actor::{Actor, StepError};
 use crate::pod::volume::driver::csi::{CsiVolume, used_volumes};
 use crate::pod::volume::{PrepareError, VolumeError};
@@ -51,13 +52,34 @@ impl Actor {
         for (index, volume) in used_volumes(pod).into_iter().enumerate() {
             let publication = self.verify_csi_volume(volume).await?;
             let (pod, paths) = (Arc::clone(pod), self.paths.clone());
-            let changed = blocking(move || match &pod.spec {
+            let changed = self.access_volumes(move || match &pod.spec {
                 Some(spec) => used_volumes(&pod)[index].set_ownership(spec, &paths, publication),
                 None => Ok(()),
             });
             changed.await?.map_err(|error| mount_error(volume.name, error))?;
         }
         Ok(())
+    }
+
+    /// Runs blocking work that accesses the pod's volumes. It fails if a CSI volume stops responding, and the work then continues.
+    pub(super) async fn access_volumes<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, StepError> {
+        let spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
+        let has_server =
+            |volume| CsiVolume::new(volume).is_some() || matches!(volume.source, Some(Source::Nfs(_)));
+        if !spec.is_some_and(|spec| spec.volumes.iter().any(has_server)) {
+            return blocking(work).await;
+        }
+        // The box keeps this future out of the actors of all other pods.
+        let result = Box::pin(
+            self.node
+                .csi
+                .while_responsive(&self.uid, self.volume_thread.run(work)),
+        )
+        .await;
+        result.map_err(step_error(FAILED_MOUNT, "MountVolume.SetUp failed"))
     }
 
     /// Checks a container's volumes before its start, so that it never gets the empty directory below a lost mount.
@@ -78,7 +100,11 @@ impl Actor {
         if self.node.csi.release(&self.uid) {
             self.csi_deadline = None;
         }
-        self.wait_for_csi(FAILED_KILL, "UnmountVolume.TearDown").await
+        let is_done = self.wait_for_csi(FAILED_KILL, "UnmountVolume.TearDown").await?;
+        // Abandoned work could recreate the pod's files after their removal. A driver's forced unmount usually interrupts it.
+        let idle = self.volume_thread.check_idle();
+        idle.map_err(step_error(FAILED_KILL, "UnmountVolume.TearDown is pending"))?;
+        Ok(is_done)
     }
 
     fn request_csi_volumes(&self, pod: &Pod) -> Result<(), StepError> {

@@ -83,6 +83,7 @@ impl Actor {
             self.discard_prepared().await;
         }
         match step {
+            Step::AllocateSlot if self.is_mount_pod() => self.start_mount_pod().await,
             Step::AllocateSlot => self.allocate_slot(then).await,
             Step::StartSandbox => self.start_sandbox().await,
             Step::PrepareVolumes => self.prepare_volumes().await,
@@ -106,6 +107,7 @@ impl Actor {
             Step::Hook { container, when } => self.begin_hook(*container, *when).await,
             Step::Kill(index) => self.kill(*index).await,
             Step::Collect(index) => self.collect_termination(*index).await,
+            Step::ResetContainers => self.reset_containers().await,
             Step::KillStray(id) => self.kill_stray(id).await,
             Step::RemoveStray(id) => self.remove_stray(id).await,
             Step::DetachNetwork => self.detach_network().await,
@@ -256,7 +258,7 @@ impl Actor {
             self.set_csi_ownership(&pod).await?;
         }
         let node = Arc::clone(&self.node);
-        let done = blocking(move || -> Result<Vec<String>, StepError> {
+        let done = self.access_volumes(move || -> Result<Vec<String>, StepError> {
             let default = Default::default();
             let pod_spec = pod.spec.as_ref().unwrap_or(&default);
             let owner = container::owner(pod_spec, &slot);
@@ -407,6 +409,7 @@ impl Actor {
     }
 
     pub(crate) async fn remove_files(&mut self) -> Result<(), StepError> {
+        self.stop_volume_jobs().await?;
         if !self.release_csi_volumes().await? {
             return Ok(());
         }

@@ -16,7 +16,7 @@ use model::pod_security::{Standard, host_users};
 use proto::Message;
 use proto::v1::{Container, Pod, PodSpec};
 
-use super::execute::{FAILED_MOUNT, blocking, step_error};
+use super::execute::{FAILED_MOUNT, step_error};
 use crate::node_status::ResourceAmounts;
 use crate::pod::actor::{Actor, StepError};
 use crate::pod::oci::env::EnvSources;
@@ -68,7 +68,9 @@ impl Actor {
 
     async fn find_unmappable_volume(&self, pod: &Pod) -> Result<Option<String>, StepError> {
         let (spec, paths) = (self.spec_with_sub_paths(pod), self.paths.clone());
-        let found = blocking(move || idmap::find_unmappable(&spec, &paths)).await?;
+        let found = self
+            .access_volumes(move || idmap::find_unmappable(&spec, &paths))
+            .await?;
         found.map_err(|error| StepError::new(FAILED_MOUNT, error_chain(&error)))
     }
 
@@ -77,6 +79,7 @@ impl Actor {
         let sources = EnvSources {
             pod,
             configs: &self.configs,
+            files: Default::default(),
             service_variables: &BTreeMap::new(),
             host_ip: self.node.settings.node_address.to_string(),
             pod_ip: "unallocated".to_owned(),

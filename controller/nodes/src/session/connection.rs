@@ -164,6 +164,7 @@ async fn open_session(
     reports::check_level(&hello, state.level_needed_on(&name))?;
     let object = state.get(&node_key(&name)).and_then(object::into::<NodeObject>);
     let object = object.ok_or_else(|| dispatch::node_deleted_error(&name))?;
+    super::csi::check_downgrade(&hello, &object, state.pods_on(&name))?;
     let Hello {
         revision,
         pods,

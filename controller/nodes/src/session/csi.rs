@@ -1,11 +1,14 @@
 //! The calls that an agent makes for CSI volumes. Each call reads the newest state, and affects only the caller's node and its pods.
 //!
 //! - `report` validates a node's drivers and the volumes that it uses. Pure.
+//! - `topology` limits the labels that a node can add to itself. Pure.
 //! - `view` collects the objects and credentials for one volume of a pod. Pure.
 //! - `expansion` derives a claim's status from the result of NodeExpandVolume. Pure.
 
+mod downgrade;
 mod expansion;
 mod report;
+mod topology;
 mod view;
 
 use host::clock;
@@ -17,6 +20,7 @@ use rpc::v1::{CsiReportResponse, ExpansionReport};
 use state::record::timestamp;
 use tonic::Status;
 
+pub(super) use self::downgrade::check_downgrade;
 pub(super) use self::view::{describe_volume, resolve_claims};
 use super::{SessionContext, dispatch, read_state};
 use crate::events;
@@ -30,7 +34,7 @@ pub(super) async fn commit_report(
     let state = read_state(&context.node).await?;
     report::remove_foreign_volumes(&mut report, &state, name);
     let node = state.node(name).cloned();
-    drop(state);
+    let update_period_seconds = report::update_periods(&report, &state);
     let node = node.ok_or_else(|| dispatch::node_deleted_error(name))?;
     let sequence = node.status.as_ref().map_or(0, |status| status.csi_reports);
     if report.sequence != sequence {
@@ -39,7 +43,9 @@ pub(super) async fn commit_report(
             ..CsiReportResponse::default()
         });
     }
-    let refused_drivers = report::restrict(&mut report, &node);
+    let mut refused_drivers = report::restrict(&mut report, &node);
+    refused_drivers.extend(topology::remove_unapproved_drivers(&mut report, &state));
+    drop(state);
     commit(context, Write::unconditional([Op::ReportCsi(report)])).await?;
     let node = object::from(node);
     for (driver, reason) in &refused_drivers {
@@ -58,6 +64,7 @@ pub(super) async fn commit_report(
         committed: true,
         sequence: sequence + 1,
         refused_drivers,
+        update_period_seconds,
     })
 }
 

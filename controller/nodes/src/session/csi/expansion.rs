@@ -17,6 +17,8 @@ const RESIZING: &str = "Resizing";
 const NODE_PENDING: &str = "FileSystemResizePending";
 const NODE_ERROR: &str = "NodeResizeError";
 const RESIZE_CONDITIONS: [&str; 4] = [RESIZING, NODE_PENDING, NODE_ERROR, "ControllerResizeError"];
+/// The resizer's annotation for a claim whose driver needs no NodeExpandVolume.
+const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 /// A driver's error message is cut to this length.
 const FAILURE_BYTES_MAX: usize = 1024;
 
@@ -49,6 +51,14 @@ pub(super) fn progress(bound: &BoundClaim<'_>) -> Expansion {
         None if has_grown && conditions::is_true(&status.conditions, RESIZING) => Expansion::AtResizer,
         Some(_) | None => Expansion::Finished,
     }
+}
+
+/// Whether every node must expand its own mount, although the first one completes the claim's status (runPreCheck).
+pub(super) fn applies_to_every_node(claim: &PersistentVolumeClaim) -> bool {
+    let mut modes = claim.spec.iter().flat_map(|spec| &spec.access_modes);
+    let meta = claim.metadata.as_ref();
+    modes.any(|mode| mode == "ReadWriteMany")
+        && meta.is_none_or(|meta| !meta.annotations.contains_key(NOT_REQUIRED_ANNOTATION))
 }
 
 /// Returns the claim with its new status, or `None` if the report changes nothing. The size comes from the PersistentVolume, so a node

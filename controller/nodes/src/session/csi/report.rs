@@ -47,6 +47,8 @@ pub(super) fn restrict(report: &mut CsiReport, node: &Node) -> BTreeMap<String, 
     let mut meta = node.metadata.clone().unwrap_or_default();
     report.node = meta.name;
     limit_volumes(&mut report.volumes_in_use, volumes_in_use(node));
+    let mut uncovered = BTreeSet::from_iter(&report.volumes_in_use);
+    report.watchdog_volumes.retain(|name| uncovered.remove(name));
 
     let (mut accepted, mut refused) = (BTreeMap::new(), BTreeMap::new());
     // The second limit bounds the response and the events.
@@ -122,4 +124,13 @@ fn is_reserved(key: &str) -> bool {
         .iter()
         .filter_map(|reserved| domain.strip_suffix(reserved));
     prefixes.any(|prefix| prefix.is_empty() || prefix.ends_with('.')) && !TOPOLOGY_LABELS.contains(&key)
+}
+
+/// Returns the `nodeAllocatableUpdatePeriodSeconds` of the reported drivers that set it.
+pub(super) fn update_periods(report: &CsiReport, state: &State) -> BTreeMap<String, i64> {
+    let periods = report.drivers.iter().filter_map(|driver| {
+        let spec = state.csi_driver(&driver.name)?.spec.as_ref()?;
+        Some((driver.name.clone(), spec.node_allocatable_update_period_seconds?))
+    });
+    periods.collect()
 }

@@ -43,6 +43,7 @@ fn report(sequence: u64, volumes: &[&str]) -> CsiReport {
         volumes_in_use: volumes.iter().map(|it| (*it).to_owned()).collect(),
         drivers_known: true,
         drivers: vec![driver("disk", "rack")],
+        ..CsiReport::default()
     }
 }
 
@@ -318,4 +319,46 @@ fn node_completes_only_the_expansion_that_is_due() {
         write_status(&mut state, object::from(claim));
         assert_eq!(fetch(&state, "a", "data").unwrap().expand_to_bytes, due);
     }
+}
+
+#[test]
+fn every_node_expands_a_shared_volume_unless_the_resizer_objects() {
+    let mut claim = PersistentVolumeClaim::default();
+    for (mode, applies) in [("ReadWriteOnce", false), ("ReadWriteMany", true)] {
+        claim.spec.get_or_insert_default().access_modes = vec![mode.to_owned()];
+        assert_eq!(expansion::applies_to_every_node(&claim), applies);
+    }
+    let key = "volume.kubernetes.io/node-expansion-not-required".to_owned();
+    claim.metadata.get_or_insert_default().annotations = [(key, "true".to_owned())].into();
+    assert!(!expansion::applies_to_every_node(&claim));
+}
+
+#[test]
+fn older_agent_is_refused_while_its_node_uses_a_volume_or_a_plugins_device() {
+    let (mut state, mut hello) = (cluster(), rpc::v1::Hello::default());
+    let pod = object::into::<proto::v1::Pod>(parse(
+        "{apiVersion: v1, kind: Pod, metadata: {name: gpu, namespace: default}, spec: {containers: \
+         [{name: main, image: main, resources: {limits: {cpu: 1, example.com/gpu: 1}}}]}}",
+    ));
+    let is_accepted = |state: &TestState, hello: &rpc::v1::Hello| {
+        check_downgrade(hello, state.node("a").unwrap(), pod.iter().cloned()).is_ok()
+    };
+    assert!(!is_accepted(&state, &hello));
+    hello.node.get_or_insert_default().capacity =
+        [("example.com/gpu".to_owned(), Quantity::default())].into();
+    assert!(is_accepted(&state, &hello));
+    state.write(Op::ReportCsi(report(1, &[VOLUME])));
+    assert!(!is_accepted(&state, &hello));
+    hello.schema_level = proto::SCHEMA_LEVEL;
+    assert!(is_accepted(&state, &hello));
+}
+
+#[test]
+fn node_receives_the_update_period_of_its_driver() {
+    let (mut state, sent) = (cluster(), report(1, &[]));
+    assert!(report::update_periods(&sent, &state).is_empty());
+    state.execute(transaction([put(parse(
+        "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: disk}, spec: {nodeAllocatableUpdatePeriodSeconds: 10}}",
+    ))]));
+    assert_eq!(report::update_periods(&sent, &state)["disk"], 10);
 }

@@ -173,6 +173,12 @@ fn describe_claim(state: &State, node: &str, bound: &BoundClaim<'_>) -> Result<C
         Err(obstacle) => view.obstacle = obstacle,
     }
     match expansion::progress(bound) {
+        Expansion::Finished if expansion::applies_to_every_node(bound.claim) => {
+            view.shared_bytes = capacity_bytes(bound.volume);
+            // Usually no expansion is due, so a missing Secret must not prevent the mount. Otherwise the driver reports its absence.
+            view.expand_secrets =
+                read_secret(state, source.node_expand_secret_ref.as_ref()).unwrap_or_default();
+        }
         Expansion::Finished => {}
         Expansion::AtResizer => view.is_resizing = true,
         Expansion::AtNode => {

@@ -46,6 +46,15 @@ impl KindRules for CsiDriver {
             );
         }
         validate_token_requests(errors, &spec.token_requests);
+        if spec
+            .node_allocatable_update_period_seconds
+            .is_some_and(|seconds| seconds < 10)
+        {
+            errors.add(
+                "spec.nodeAllocatableUpdatePeriodSeconds",
+                "must be greater than or equal to 10 seconds",
+            );
+        }
         if spec.service_account_token_in_secrets.is_some() && spec.token_requests.is_empty() {
             errors.add("spec.serviceAccountTokenInSecrets", "needs tokenRequests");
         }
