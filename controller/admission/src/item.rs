@@ -260,6 +260,7 @@ impl<'a> Admission<'a> {
         } else if let Some(live) = &prepared.live {
             let is_complete = self.undo.is_some() || given.kubernetes_rules;
             copy_omitted_fields(&mut prepared.object, live, is_complete);
+            self.state.keep_protection(&mut prepared.object, live);
         }
         if let Some(Any::ClusterRole(role)) = &mut prepared.object.object
             && is_aggregated
@@ -510,7 +511,7 @@ impl<'a> Admission<'a> {
             return false;
         }
         let is_change = matches!(mode, ApplyMode::Replace | ApplyMode::Patch) && self.undo.is_none();
-        let Some(message) = terminating::check_write(object, live, is_change) else {
+        let Some(message) = terminating::check_write(self.state, object, live, is_change) else {
             return false;
         };
         self.refuse(item, "metadata.name", Reason::Conflict, message);

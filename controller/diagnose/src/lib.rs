@@ -176,7 +176,18 @@ impl Diagnoser<'_> {
     fn blocked_by_finalizers(&self, object: &Object) -> Option<Cause> {
         let meta = object::meta(object);
         let requested_at = meta.deletion_timestamp.as_ref()?;
-        let finalizers = meta.finalizers.iter().map(String::as_str);
+        let kind = object::kind(object);
+        if kind == Kind::VolumeAttributesClass && self.state.attributes_class_user(&meta.name).is_some() {
+            let message = "it is deleted once no claim or volume uses it".to_owned();
+            return Some(cause(
+                Severity::Waiting,
+                &object::display(object),
+                "InUse",
+                message,
+            ));
+        }
+        let finalizers = self.state.foreign_finalizers(kind, &meta.finalizers);
+        let finalizers = finalizers.iter().map(String::as_str);
         let others: Vec<&str> = finalizers.filter(|finalizer| *finalizer != FOREGROUND).collect();
         if others.is_empty() {
             return None;

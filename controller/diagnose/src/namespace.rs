@@ -26,7 +26,13 @@ impl Diagnoser<'_> {
         }
         let mut causes = vec![cause(Severity::Waiting, &subject, "Terminating", message)];
         // A user who may read a namespace may not be allowed to list its objects, so only counts are shown, as in the conditions.
-        for (finalizer, count) in remaining.finalizers.iter().take(CAUSES_MAX) {
+        // Removing this finalizer would not help: the claims wait for their pods.
+        let protection = self.state.protection_finalizer(Kind::PersistentVolumeClaim);
+        let finalizers = remaining
+            .finalizers
+            .iter()
+            .filter(|(name, _)| Some(**name) != protection);
+        for (finalizer, count) in finalizers.take(CAUSES_MAX) {
             let message = format!("{count} of the remaining objects have the finalizer {finalizer}");
             let hint = format!(
                 "check the controller that owns it; to skip its cleanup: `ctl -n {name} patch KIND/NAME --type merge -p '{{\"metadata\":{{\"finalizers\":null}}}}'`"

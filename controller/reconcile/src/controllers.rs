@@ -113,7 +113,11 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
         reconcile: pod_gc::reconcile,
     },
     Controller {
-        kinds: &[Kind::PersistentVolumeClaim, Kind::PersistentVolume],
+        kinds: &[
+            Kind::PersistentVolumeClaim,
+            Kind::PersistentVolume,
+            Kind::VolumeAttributesClass,
+        ],
         reconcile: storage::reconcile,
     },
     Controller {

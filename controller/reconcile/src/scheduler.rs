@@ -17,8 +17,10 @@ pub(crate) mod preempt;
 mod reason;
 pub mod relocation;
 
-pub(crate) use claims::{VolumeReservations, has_exclusive_claim, select_node_for_claims};
-pub use csi::has_csi_driver;
+pub(crate) use claims::{
+    VolumeReservations, competing_users, has_exclusive_claim, select_node_for_claims, single_pod_claims,
+};
+pub use csi::{has_csi_driver, registered_driver, sufficient_capacities};
 pub(crate) use host_port::{host_port_rejection, reject_pod};
 pub(crate) use inter_pod::{InterPodConstraints, affects_constraints};
 pub(crate) use node_index::NodeIndex;

@@ -158,6 +158,7 @@ fn node_template(state: &State, request: &SimulatedNodes) -> Result<Node, Simula
     }
     Ok(Node {
         metadata: Some(ObjectMeta {
+            name: request.like.clone(),
             labels,
             ..ObjectMeta::default()
         }),
@@ -185,9 +186,13 @@ fn add_nodes(sandbox: &mut Sandbox, groups: &[(Node, u32)]) -> Result<(), Simula
     for (template, name) in templates.zip(names) {
         let mut node = template.clone();
         let meta = node.metadata.get_or_insert_default();
+        let drivers = sandbox.copy_csi_drivers(meta, &name);
         (meta.name, meta.uid) = (name.clone(), format!("uid-of-{name}"));
         let reply = sandbox.apply(Body::NodeJoin(NodeJoin { node: Some(node) }))?;
         reply.or_else(|refused| invalid(format!("cannot add node {name}: {}", refused.message)))?;
+        if let Some(report) = drivers {
+            sandbox.apply_operation(Op::ReportCsi(report))?;
+        }
         // A join ignores taints.
         let taints = template.spec.iter().flat_map(|spec| &spec.taints);
         update_node(sandbox, &name, |spec| spec.taints.extend(taints.cloned()))?;

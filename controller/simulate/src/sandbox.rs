@@ -1,6 +1,7 @@
 //! A copy of the cluster in simulated time: the state, the leader's loop, the leases, and agents whose pods always start.
 
 mod csi;
+mod provisioner;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +43,8 @@ pub(crate) struct Sandbox<'a> {
     nodes_with_changed_claims: BTreeSet<String>,
     /// The pods that cannot start until a volume is attached.
     unattached_pods: BTreeSet<ObjectKey>,
+    /// The claims that the simulated provisioner has yet to check.
+    changed_claims: BTreeSet<ObjectKey>,
     steps: usize,
     is_cancelled: &'a dyn Fn() -> bool,
 }
@@ -67,6 +70,7 @@ impl<'a> Sandbox<'a> {
             reports: terminating.map(|key| (now + STOP_MS, key.clone())).collect(),
             nodes_with_changed_claims: BTreeSet::new(),
             unattached_pods: BTreeSet::new(),
+            changed_claims: BTreeSet::new(),
             steps: 0,
             is_cancelled,
         }
@@ -138,6 +142,7 @@ impl<'a> Sandbox<'a> {
             self.now = self.now.max(due);
             self.send_reports()?;
             self.run_turn()?;
+            self.provision_volumes()?;
             self.run_csi_drivers()?;
         }
     }
@@ -224,6 +229,7 @@ impl<'a> Sandbox<'a> {
         for change in &outcome.changes {
             self.reconciler.observe(change);
             self.deliver(change);
+            self.record_claim_change(change);
         }
         Ok(Ok(()))
     }

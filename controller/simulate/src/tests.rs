@@ -258,6 +258,58 @@ fn csi_volume_follows_a_drain_and_needs_proof_after_a_node_loss() {
 }
 
 #[test]
+fn csi_claims_are_provisioned_within_the_topology_and_the_capacity() {
+    let driver = csi::REVOKING_DRIVER.replace("attachRequired", "storageCapacity");
+    let capacity = "{apiVersion: storage.k8s.io/v1, kind: CSIStorageCapacity, metadata: {name: a}, storageClassName: csi, \
+                    nodeTopology: {matchLabels: {disk: n2}}, capacity: 1536Mi, maximumVolumeSize: 1Gi}";
+    let claims = CLAIMS.replace("accessModes", "storageClassName: csi, accessModes");
+    let set = workload("StatefulSet", "db", 2, "")
+        .replace("selector", &format!("podManagementPolicy: Parallel, {claims}"));
+    for mode in ["WaitForFirstConsumer", "Immediate"] {
+        let class = format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: csi}}, provisioner: {}, volumeBindingMode: {mode}}}",
+            csi::DRIVER
+        );
+        let mut outcomes = pods(&Cluster::with(&[&driver, &class, capacity]).apply(&set));
+        outcomes.sort();
+        assert_eq!(
+            outcomes,
+            ["db Created Pending! >", "db Created Running >n2"],
+            "{mode}"
+        );
+    }
+}
+
+#[test]
+fn added_node_has_the_csi_drivers_but_not_the_local_volumes_of_its_template() {
+    let class = "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: csi}, provisioner: disk.example.com}";
+    let set = workload(
+        "StatefulSet",
+        "db",
+        1,
+        &format!(
+            "nodeSelector: {{topology.kubernetes.io/zone: a}}, {}",
+            csi::POD_VOLUMES
+        ),
+    );
+    for (source, outcome) in [
+        (csi::VOLUME, "db Drained Running n1>simulated-1"),
+        (class, "db Drained Pending! n1>"),
+    ] {
+        let mut scenario = drain_n1();
+        scenario.add_nodes.push(SimulatedNodes {
+            like: "n1".to_owned(),
+            count: 1,
+            ..SimulatedNodes::default()
+        });
+        assert_eq!(
+            pods(&Cluster::with(&[source, csi::CLAIM, &set]).predict("", scenario)),
+            [outcome]
+        );
+    }
+}
+
+#[test]
 fn loss_of_most_nodes_replaces_no_pod() {
     let report = Cluster::with(&[&deployment("web", 1, "")]).predict("", lose(&["n1", "n2"]));
     assert_eq!(pods(&report), ["web NodeLost Unreachable! n1>n1"]);

@@ -254,6 +254,7 @@ impl ApplyContext {
         self.drop_abandoned_restore();
         self.dispatch(command)?;
         self.mark_config_users();
+        self.update_attached_volumes();
         self.update_quota_status();
         self.state.update_host_claims(&self.changes);
         Ok(())
@@ -340,6 +341,7 @@ impl ApplyContext {
 
     /// Stores a changed object under a new revision.
     fn store(&mut self, key: ObjectKey, mut object: Object) {
+        self.state.add_protection(key.kind, &mut object);
         self.state.revision += 1;
         object::meta_mut(&mut object).resource_version = self.state.revision.to_string();
         self.put_record(key, Record::Whole(Arc::new(object)));

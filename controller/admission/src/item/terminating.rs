@@ -3,18 +3,21 @@
 
 use model::{default, object};
 use proto::v1::Object;
+use state::State;
 
 /// Returns the reason for rejecting `new`. `is_change` means that the write is a patch or a replacement of the existing object.
-pub(super) fn check_write(new: &Object, live: &Object, is_change: bool) -> Option<String> {
+pub(super) fn check_write(state: &State, new: &Object, live: &Object, is_change: bool) -> Option<String> {
+    let [wanted, stored] =
+        [new, live].map(|it| state.foreign_finalizers(object::kind(it), &object::meta(it).finalizers));
     // An operator may need to update its custom resource before it removes its finalizer, and to annotate other objects.
-    if removes_finalizers(new, live)
+    if removes_finalizers(&wanted, &stored)
         || object::kind(live).is_custom()
         || (is_change && changes_only_metadata(new, live))
     {
         return None;
     }
     let what = object::display(live);
-    Some(match object::meta(live).finalizers.as_slice() {
+    Some(match stored.as_slice() {
         [] => format!("{what} is being deleted; apply it again after the deletion has finished"),
         kept => format!(
             "{what} is being deleted and waits for {}; you can only remove entries from \
@@ -25,8 +28,7 @@ pub(super) fn check_write(new: &Object, live: &Object, is_change: bool) -> Optio
 }
 
 /// Returns whether the write removes finalizers and adds none.
-fn removes_finalizers(new: &Object, live: &Object) -> bool {
-    let (new, old) = (&object::meta(new).finalizers, &object::meta(live).finalizers);
+fn removes_finalizers(new: &[String], old: &[String]) -> bool {
     new.len() < old.len() && new.iter().all(|finalizer| old.contains(finalizer))
 }
 

@@ -12,27 +12,81 @@ use smol_str::SmolStr;
 use state::State;
 use state::event::{self, PendingEvent};
 use state::key::ObjectKey;
-use state::kinds::storage::ClaimPlacement;
+use state::kinds::storage::{ClaimPlacement, claim_names};
 use state::record::PodRecord;
 
 use super::Reconciler;
-use super::pod_classes::ClassKey;
+use super::pod_classes::{ClassKey, PodClasses, PodShape};
 use super::scheduling_queue::SchedulingCycle;
 use crate::controllers::Step;
 use crate::scheduler::preempt::{
-    LoadsByPriority, PreemptionCandidate, PreemptionSearch, has_terminating_victims, may_preempt,
+    LoadsByPriority, PreemptionCandidate, PreemptionSearch, Preemptor, has_terminating_victims, may_preempt,
 };
-use crate::scheduler::{InterPodConstraints, PlacementRequest};
+use crate::scheduler::{
+    InterPodConstraints, NodeIndex, PlacementRequest, competing_users, single_pod_claims,
+};
 
 /// Pods of one class that may preempt in one turn. The rest waits for later turns.
 const PODS_MAX: usize = 50;
 
 /// Capacity that is reserved for a nominated pod.
+#[derive(Clone)]
 pub(super) struct Nomination {
     pub(super) pod: ObjectKey,
     priority: i32,
     class: ClassKey,
     node: SmolStr,
+}
+
+/// Builds the inter-pod constraints of a shape, including its conflicts with nominated pods.
+pub(super) fn constraints_with_nominations<'a>(
+    state: &'a State,
+    classes: &'a PodClasses,
+    nodes: &mut NodeIndex,
+    shape: &'a PodShape,
+    holds: &'a [Nomination],
+) -> InterPodConstraints<'a> {
+    let mut constraints = InterPodConstraints::build(state, classes, nodes, shape);
+    if shape
+        .template
+        .spec()
+        .is_some_and(|spec| spec.node_name.is_empty())
+    {
+        for hold in holds_above(holds, shape) {
+            if let Some(node) = nodes.get(&hold.node) {
+                constraints.avoid_nominated(state, shape, &hold.class.shape, node);
+            }
+        }
+    }
+    constraints
+}
+
+/// Returns why a pod must wait, if a nominated pod needs one of its ReadWriteOncePod claims.
+pub(super) fn nominated_claim_reason(
+    state: &State,
+    pod: &ObjectKey,
+    shape: &PodShape,
+    holds: &[Nomination],
+) -> Option<String> {
+    let spec = shape.template.spec().filter(|_| shape.template.has_claims)?;
+    holds_above(holds, shape)
+        .filter(|hold| hold.pod.namespace() == pod.namespace())
+        .find_map(|hold| {
+            let reserved = single_pod_claims(state, &hold.pod, hold.class.shape.template.spec()?);
+            let needed = claim_names(spec, pod.name());
+            let claim = reserved.iter().find(|claim| needed.contains(claim.name()))?;
+            Some(format!(
+                "pvc/{}: it is reserved for pod/{}, which has a higher priority",
+                claim.name(),
+                hold.pod.name()
+            ))
+        })
+}
+
+/// Returns the nominations of a higher priority. Those of equal priority do not count, because two of them could block each other.
+fn holds_above<'a>(holds: &'a [Nomination], shape: &PodShape) -> impl Iterator<Item = &'a Nomination> {
+    let priority = shape.template.priority();
+    holds.iter().take_while(move |hold| hold.priority > priority)
 }
 
 impl Reconciler {
@@ -54,7 +108,11 @@ impl Reconciler {
             Some(_) => self.nominated.insert(key.clone()),
             None => self.nominated.remove(key),
         };
-        // Other pods may use the released capacity.
+        // Other pods may use the released capacity, topology domains and claims.
+        if was.is_some() {
+            self.pending.topology_changed();
+            self.pending.claims_changed();
+        }
         self.pending.node_changed(was);
     }
 
@@ -95,6 +153,7 @@ impl Reconciler {
         first: &ObjectKey,
         reach: &Result<ClaimPlacement, String>,
         pods: &[(ObjectKey, &PodRecord)],
+        holds: &[Nomination],
     ) {
         let (state, shape) = (cycle.state, &key.shape);
         let template = shape.template.as_ref();
@@ -102,29 +161,45 @@ impl Reconciler {
         if !state.supports(Feature::Preemption) || (is_hopeless && self.nominated.is_empty()) {
             return;
         }
-        let reach = reach.as_ref().ok();
-        let ask = PlacementRequest {
+        let spec = template.spec().filter(|_| reach.is_err());
+        let claim_users = spec
+            .map(|spec| competing_users(state, first, spec))
+            .unwrap_or_default();
+        let freed = spec.filter(|_| !claim_users.is_empty()).and_then(|spec| {
+            cycle
+                .reservations
+                .claim_placement_without(state, first, spec, &claim_users)
+        });
+        let reach = freed.as_ref().unwrap_or(reach).as_ref().ok();
+        // The pods share their claims, so only one of them can get a ReadWriteOncePod claim.
+        let limit = if claim_users.is_empty() { PODS_MAX } else { 1 };
+        let request = PlacementRequest {
             template,
             pinned: shape.pinned.as_deref(),
             allowed_nodes: reach.and_then(ClaimPlacement::allowed_nodes),
             siblings: Vec::new(),
         };
-        let mut bonds = InterPodConstraints::build(state, &self.classes, &mut self.nodes, shape);
+        let preemptor = Preemptor {
+            request,
+            shape,
+            claim_users: &claim_users,
+        };
+        let mut bonds = constraints_with_nominations(state, &self.classes, &mut self.nodes, shape, holds);
         let mut search = (!is_hopeless && reach.is_some()).then(|| {
             let loads = self
                 .loads
                 .get_or_insert_with(|| LoadsByPriority::from_classes(&self.classes));
-            PreemptionSearch::new(state, &self.nodes, loads, &bonds, &ask)
+            PreemptionSearch::new(state, &self.nodes, loads, &bonds, &preemptor)
         });
         // Pods with a nominated node come first, so that no other pod counts on their capacity.
         let is_nominated = |(_, pod): &&(ObjectKey, &PodRecord)| pod.nominated_node().is_some();
         let others = pods.iter().filter(|pod| !is_nominated(pod));
-        for (pod_key, pod) in pods.iter().filter(is_nominated).chain(others).take(PODS_MAX) {
+        for (pod_key, pod) in pods.iter().filter(is_nominated).chain(others).take(limit) {
             let nominated = pod.nominated_node();
             let is_waiting = |node: &&SmolStr| {
                 let slot = self.nodes.get(node);
                 search.is_some()
-                    && slot.is_some_and(|slot| slot.fits_when_empty(template, ask.pinned))
+                    && slot.is_some_and(|slot| slot.fits_when_empty(template, shape.pinned.as_deref()))
                     && has_terminating_victims(state, node, template)
             };
             let node = match nominated.as_ref().filter(is_waiting) {

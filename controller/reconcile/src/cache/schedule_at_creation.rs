@@ -103,7 +103,7 @@ impl Reconciler {
                 },
             };
             self.classes.get_or_create(key.clone());
-            let (chosen, _) = self.choose_nodes(state, &key, &Ok(ClaimPlacement::default()), pods.len());
+            let (chosen, _) = self.choose_nodes(state, &key, &Ok(ClaimPlacement::default()), pods.len(), &[]);
             for (pod, node) in pods.iter_mut().zip(&chosen) {
                 node.as_str().clone_into(&mut pod.node);
             }

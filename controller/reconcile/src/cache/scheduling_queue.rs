@@ -16,6 +16,7 @@ use state::record::{PodRecord, Template};
 use super::Reconciler;
 use super::batch::{Batch, BatchBuilder, Origin};
 use super::pod_classes::{ClassKey, ClassMap, ClassSet, PodClass};
+use super::preempt::{Nomination, constraints_with_nominations, nominated_claim_reason};
 use super::retries::Retries;
 use crate::controllers::{BATCH_MAX, Step};
 use crate::scheduler::{
@@ -186,11 +187,12 @@ impl Reconciler {
             victims: BTreeSet::new(),
             reserved_nodes: BTreeMap::new(),
         };
-        let mut holds = self.nominations(state);
+        let nominations = self.nominations(state);
+        let mut holds = nominations.clone();
         let had_loads = self.loads.is_some();
         for (_, class) in due {
             self.reserve_nominations(&holds, &class, true);
-            self.schedule_class(&mut cycle, class.clone());
+            self.schedule_class(&mut cycle, class.clone(), &nominations);
             self.reserve_nominations(&holds, &class, false);
             // `preempt` has reserved capacity for these pods until the end of the turn, so their nominations would count twice.
             holds.retain(|hold| !cycle.reserved_nodes.contains_key(&hold.pod));
@@ -270,7 +272,7 @@ impl Reconciler {
         places.has_inter_pod_constraints = is_any_looking;
     }
 
-    fn schedule_class(&mut self, cycle: &mut SchedulingCycle, key: ClassKey) {
+    fn schedule_class(&mut self, cycle: &mut SchedulingCycle, key: ClassKey, holds: &[Nomination]) {
         let Some(class) = self.classes.get(&key) else {
             return;
         };
@@ -315,8 +317,9 @@ impl Reconciler {
                 self.pending.due.insert(key.clone());
                 continue;
             };
+            let reach = nominated_claim_reason(cycle.state, first, &key.shape, holds).map_or(reach, Err);
             let count = cycle.bind_limit(first, template, group.len());
-            let (chosen, refusal) = self.choose_nodes(cycle.state, &key, &reach, count);
+            let (chosen, refusal) = self.choose_nodes(cycle.state, &key, &reach, count, holds);
             for (node, (pod_key, pod)) in chosen.iter().zip(group) {
                 if cycle.start_provisioning(first, pod_key, pod, node) {
                     self.pending.due.insert(key.clone()); // the next turn parks the pod until its volumes exist
@@ -340,11 +343,11 @@ impl Reconciler {
                 (false, Some(class)) => {
                     let all = cycle.pending_pods(class, waiting);
                     let left = &all[placed.min(all.len())..];
-                    self.preempt(cycle, &key, first, &reach, left);
+                    self.preempt(cycle, &key, first, &reach, left, holds);
                     cycle.report_unschedulable(first, waiting, left, refusal)
                 }
                 _ => {
-                    self.preempt(cycle, &key, first, &reach, group);
+                    self.preempt(cycle, &key, first, &reach, group, holds);
                     cycle.report_unschedulable(first, waiting, group, refusal)
                 }
             };
@@ -367,9 +370,10 @@ impl Reconciler {
         key: &ClassKey,
         reach: &Result<ClaimPlacement, String>,
         count: usize,
+        holds: &[Nomination],
     ) -> (Vec<SmolStr>, Option<Unschedulable>) {
         let (classes, nodes, shape) = (&self.classes, &mut self.nodes, &key.shape);
-        let mut bonds = InterPodConstraints::build(state, classes, nodes, shape);
+        let mut bonds = constraints_with_nominations(state, classes, nodes, shape, holds);
         let chosen = match reach {
             Err(_) => Vec::new(),
             Ok(reach) => {
@@ -425,7 +429,7 @@ pub(super) struct SchedulingCycle<'a> {
     pub(super) now: i64,
     batches: BatchBuilder<'a>,
     retries: &'a Retries,
-    reservations: VolumeReservations,
+    pub(super) reservations: VolumeReservations,
     /// Pods that wait for the next turn, because a binding of this turn takes one of their claims or volumes.
     postponed: BTreeSet<ObjectKey>,
     /// Operations left in this turn.

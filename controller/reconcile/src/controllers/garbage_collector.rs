@@ -59,6 +59,7 @@ fn has_own_removal(kind: Kind) -> bool {
             | Kind::Namespace
             | Kind::PersistentVolumeClaim
             | Kind::PersistentVolume
+            | Kind::VolumeAttributesClass
             | Kind::CustomResourceDefinition
     )
 }

@@ -1,6 +1,6 @@
-//! Binds PersistentVolumeClaims that do not wait for a pod. It also removes terminating claims once no pod uses them, and terminating
-//! volumes that need no cleanup by a node. For external provisioners, it requests volumes and releases those whose claims were deleted
-//! before they were bound.
+//! Binds PersistentVolumeClaims that do not wait for a pod. It also removes terminating claims and VolumeAttributesClasses that are unused,
+//! and terminating volumes that need no cleanup by a node. For external provisioners, it requests volumes and releases those whose claims
+//! were deleted before they were bound.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,6 +56,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         Kind::PersistentVolumeClaim => state
             .claim(key.namespace(), key.name())
             .is_some_and(|claim| state.users_of_claim(claim).is_empty()),
+        Kind::VolumeAttributesClass => state.attributes_class_user(key.name()).is_none(),
         // A deleted node never confirms that the data is removed, so the volume does not wait for it. If that node joins again, the data
         // stays on its disk.
         _ => state.volume(key.name()).is_some_and(|volume| {
@@ -65,12 +66,20 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
                 || storage::needs_data_deletion(volume) && is_node_there)
         }),
     };
-    if can_remove && record.finalizers().is_empty() {
+    let finalizers = state.foreign_finalizers(key.kind, record.finalizers());
+    if can_remove && finalizers.is_empty() {
         let remove = Remove {
             key: Some(key.to_proto()),
             uid: record.uid().to_owned(),
         };
         result.add_operation(Op::Remove(remove), Vec::new());
+    } else if can_remove && finalizers != record.finalizers() {
+        // The owner of another finalizer may wait for the protection finalizer.
+        let mut unused = record.object(key);
+        let meta = object::meta_mut(&mut unused);
+        meta.finalizers = finalizers;
+        let seen = meta.resource_version.clone();
+        result.put(key, &seen, unused);
     }
     result
 }

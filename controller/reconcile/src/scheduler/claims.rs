@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use model::kinds::persistent_volume_claim::{READ_WRITE_ONCE_POD, SELECTED_NODE_ANNOTATION};
+use model::kinds::persistent_volume_claim::SELECTED_NODE_ANNOTATION;
 use model::{Kind, object};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
@@ -47,7 +47,18 @@ impl VolumeReservations {
         pod: &ObjectKey,
         spec: &PodSpec,
     ) -> Option<Result<ClaimPlacement, String>> {
-        let placement = self.data_placement(state, pod, spec)?;
+        self.claim_placement_without(state, pod, spec, &[])
+    }
+
+    /// Like [`Self::claim_placement`], after a preemption of `victims`.
+    pub(crate) fn claim_placement_without(
+        &self,
+        state: &State,
+        pod: &ObjectKey,
+        spec: &PodSpec,
+        victims: &[&ObjectKey],
+    ) -> Option<Result<ClaimPlacement, String>> {
+        let placement = self.data_placement(state, pod, spec, victims)?;
         Some(placement.and_then(|placement| self.csi.filter(state, pod, spec, placement)))
     }
 
@@ -57,11 +68,12 @@ impl VolumeReservations {
         state: &State,
         pod: &ObjectKey,
         spec: &PodSpec,
+        victims: &[&ObjectKey],
     ) -> Option<Result<ClaimPlacement, String>> {
         if claims(state, pod, spec).any(|(key, _)| self.claims.contains(&key)) {
             return None;
         }
-        let reach = match state.claim_placement(pod, spec) {
+        let reach = match state.claim_placement_without(pod, spec, victims) {
             Ok(reach) if reach.binds_claim => reach,
             other => return Some(other.map_err(String::from)),
         };
@@ -164,8 +176,25 @@ pub(crate) fn has_exclusive_claim(state: &State, pod: &ObjectKey, spec: &PodSpec
 }
 
 fn is_exclusive(state: &State, claim: &PersistentVolumeClaim) -> bool {
-    let mut modes = claim.spec.iter().flat_map(|spec| &spec.access_modes);
-    state.bound_volume(claim).is_none() || modes.any(|mode| mode == READ_WRITE_ONCE_POD)
+    state.bound_volume(claim).is_none() || storage::is_single_pod(claim)
+}
+
+/// Returns the pods that must terminate before this pod can use its ReadWriteOncePod claims.
+pub(crate) fn competing_users<'a>(
+    state: &'a State,
+    pod: &'a ObjectKey,
+    spec: &PodSpec,
+) -> Vec<&'a ObjectKey> {
+    claims(state, pod, spec)
+        .flat_map(|(_, claim)| state.competing_users(pod, claim))
+        .collect()
+}
+
+/// Returns the keys of a pod's ReadWriteOncePod claims.
+pub(crate) fn single_pod_claims(state: &State, pod: &ObjectKey, spec: &PodSpec) -> Vec<ObjectKey> {
+    claims(state, pod, spec)
+        .filter_map(|(key, claim)| storage::is_single_pod(claim).then_some(key))
+        .collect()
 }
 
 /// Returns the existing claims of a pod, in the order in which they are bound.

@@ -27,7 +27,7 @@ struct Demand<'a> {
     /// The volume's unique name, or the key of a claim that has no volume yet.
     id: String,
     /// The topologies in which the driver can create the volume; `None` if capacity is not tracked.
-    topologies: Option<Vec<Labels>>,
+    topologies: Option<Vec<(Labels, &'a CsiStorageCapacity)>>,
     stale_nodes: BTreeSet<&'a str>,
 }
 
@@ -100,7 +100,7 @@ impl CsiReservations {
         if demand
             .topologies
             .as_ref()
-            .is_some_and(|topologies| !topologies.iter().any(|it| it.matches(&node.labels)))
+            .is_some_and(|topologies| !topologies.iter().any(|(it, _)| it.matches(&node.labels)))
         {
             return Some(format!("lack CSIStorageCapacity for pvc/{claim}"));
         }
@@ -162,7 +162,7 @@ fn demands<'a>(state: &'a State, pod: &ObjectKey, spec: &PodSpec) -> Vec<Demand<
                 claim: name.clone(),
                 driver: &class.provisioner,
                 id: claim_id(),
-                topologies: topologies_with_capacity(state, class, claim),
+                topologies: sufficient_capacities(state, class, claim),
                 stale_nodes: BTreeSet::new(),
             });
         }
@@ -190,7 +190,8 @@ fn is_csi_driver(state: &State, name: &str) -> bool {
     state.csi_driver(name).is_some() || nodes.any(|node| registered_driver(node, name).is_some())
 }
 
-fn registered_driver<'a>(node: &'a CsiNode, name: &str) -> Option<&'a CsiNodeDriver> {
+/// Returns a driver's entry in a CSINode.
+pub fn registered_driver<'a>(node: &'a CsiNode, name: &str) -> Option<&'a CsiNodeDriver> {
     node.spec
         .as_ref()?
         .drivers
@@ -198,12 +199,13 @@ fn registered_driver<'a>(node: &'a CsiNode, name: &str) -> Option<&'a CsiNodeDri
         .find(|driver| driver.name == name)
 }
 
-/// Returns `None` if the driver does not publish its capacity. A CSIStorageCapacity without a topology applies to no node.
-fn topologies_with_capacity(
-    state: &State,
+/// Returns the CSIStorageCapacities that fit a claim, each with its topology; `None` if the driver does not publish its capacity. An object
+/// without a topology applies to no node.
+pub fn sufficient_capacities<'a>(
+    state: &'a State,
     class: &StorageClass,
     claim: &PersistentVolumeClaim,
-) -> Option<Vec<Labels>> {
+) -> Option<Vec<(Labels, &'a CsiStorageCapacity)>> {
     if !state
         .csi_driver(&class.provisioner)?
         .spec
@@ -224,12 +226,11 @@ fn topologies_with_capacity(
                 .filter(|it| it.storage_class_name == *class_name)?;
             let largest =
                 quantity::from_proto(pool.maximum_volume_size.as_ref().or(pool.capacity.as_ref())?).ok()?;
-            Labels::from_selector(
-                pool.node_topology
-                    .as_ref()
-                    .filter(|_| largest.bytes() >= requested)?,
-            )
-            .ok()
+            let topology = pool
+                .node_topology
+                .as_ref()
+                .filter(|_| largest.bytes() >= requested)?;
+            Some((Labels::from_selector(topology).ok()?, pool))
         });
     Some(sufficient.collect())
 }

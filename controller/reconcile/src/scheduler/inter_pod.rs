@@ -4,6 +4,7 @@
 //! chosen node. So the result depends only on where the pods are.
 
 mod builder;
+mod preemption;
 
 pub(crate) use builder::affects_constraints;
 
@@ -38,6 +39,8 @@ enum RuleKind<'a> {
     AntiAffinity(&'a AffinityTerm),
     /// The required anti-affinity of existing pods, with the name of their owner.
     ExistingAntiAffinity(String),
+    /// Required anti-affinity, in either direction, with a pod of higher priority that waits for its nominated node.
+    Nominated,
     Spread(&'a SpreadConstraint),
     /// Preferred affinity, with its weight.
     PreferredAffinity(i64),
@@ -123,7 +126,9 @@ impl Rule<'_> {
     fn allows(&self, value: Option<&str>, is_first: bool) -> bool {
         match &self.kind {
             RuleKind::Affinity(_) => value.is_some() && (is_first || self.count_in(value) > 0),
-            RuleKind::AntiAffinity(_) | RuleKind::ExistingAntiAffinity(_) => self.count_in(value) == 0,
+            RuleKind::AntiAffinity(_) | RuleKind::ExistingAntiAffinity(_) | RuleKind::Nominated => {
+                self.count_in(value) == 0
+            }
             RuleKind::Spread(spread) if spread.is_hard => {
                 value.is_some() && self.skew(spread, value) <= spread.max_skew
             }
@@ -312,6 +317,9 @@ impl<'a> InterPodConstraints<'a> {
             RuleKind::ExistingAntiAffinity(whose) => format!(
                 "with pods of {whose} {place}, whose podAntiAffinity keeps this one away; nearest is {name}, where {there} would have to go"
             ),
+            RuleKind::Nominated => {
+                format!("with a nominated pod of higher priority {place}, against podAntiAffinity")
+            }
             RuleKind::Spread(spread) => {
                 let excess = rule.skew(spread, value) - spread.max_skew;
                 format!(

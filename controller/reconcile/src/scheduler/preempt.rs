@@ -3,7 +3,8 @@
 //! Victims have a lower priority, and the node must already satisfy the pod's labels, taints, affinity and spread. The chosen node
 //! violates the fewest PodDisruptionBudgets, then has the lowest-priority victims, then the fewest.
 //!
-//! Unlike Kubernetes, it does not preempt pods that conflict only by anti-affinity.
+//! A pod is a victim if the preemptor needs its resources or its ReadWriteOncePod claim, or if either has an anti-affinity to the other.
+//! As in Kubernetes, all victims are on one node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +20,7 @@ use state::record::{PodRecord, Template, millis};
 
 use super::node_selection::PlacementRequest;
 use super::{InterPodConstraints, NodeIndex};
-use crate::cache::pod_classes::PodClasses;
+use crate::cache::pod_classes::{PodClasses, PodShape};
 
 /// Nodes that are evaluated pod by pod. The nodes that need the lowest-priority victims come first.
 const NODES_MAX: usize = 100;
@@ -107,10 +108,18 @@ pub(crate) struct Victim<'a> {
 /// priorities, the number of victims, and the victims' age (newer is cheaper).
 type PreemptionCost = (usize, i64, i64, usize, Reverse<i64>, SmolStr);
 
+/// The pods that need victims.
+pub(crate) struct Preemptor<'a> {
+    pub(crate) request: PlacementRequest<'a>,
+    pub(crate) shape: &'a PodShape,
+    /// The pods that use their ReadWriteOncePod claims.
+    pub(crate) claim_users: &'a [&'a ObjectKey],
+}
+
 /// The preemption candidates for the pods of one template.
 pub(crate) struct PreemptionSearch<'a, 'b> {
     state: &'a State,
-    request: &'b PlacementRequest<'b>,
+    preemptor: &'b Preemptor<'b>,
     /// Nodes that have not been evaluated pod by pod, each with the priority levels that it must give up. The last entry is evaluated next.
     unevaluated: Vec<(usize, SmolStr)>,
     /// Evaluated nodes, by their cost at the time of evaluation.
@@ -123,8 +132,16 @@ impl<'a, 'b> PreemptionSearch<'a, 'b> {
         node_index: &NodeIndex,
         loads: &LoadsByPriority,
         constraints: &InterPodConstraints,
-        ask: &'b PlacementRequest<'b>,
+        preemptor: &'b Preemptor<'b>,
     ) -> Self {
+        let ask = &preemptor.request;
+        let has_claim_users = |node: &SmolStr| {
+            let mut users = preemptor
+                .claim_users
+                .iter()
+                .filter_map(|key| state.records().get(*key)?.pod());
+            users.all(|pod| pod.node == *node && pod.template.priority() < ask.template.priority())
+        };
         let below: Vec<_> = loads
             .by_priority
             .range(..ask.template.priority())
@@ -140,16 +157,16 @@ impl<'a, 'b> PreemptionSearch<'a, 'b> {
                 })
             })
         };
-        let nodes = node_index
-            .iter()
-            .filter(|(name, slot)| ask.is_candidate(name) && constraints.first_violation(slot).is_none());
+        let nodes = node_index.iter().filter(|(name, slot)| {
+            ask.is_candidate(name) && has_claim_users(name) && constraints.allows_preemption(slot)
+        });
         let mut far: Vec<(usize, SmolStr)> = nodes
             .filter_map(|(name, slot)| Some((steps(name, slot)?, name.clone())))
             .collect();
         far.sort_unstable_by(|one, other| other.cmp(one));
         PreemptionSearch {
             state,
-            request: ask,
+            preemptor,
             unevaluated: far,
             evaluated: BTreeMap::new(),
         }
@@ -185,9 +202,16 @@ impl<'a, 'b> PreemptionSearch<'a, 'b> {
         self.evaluated.retain(|price, _| price.5 != *name);
         let slot = node_index
             .get(name)
-            .filter(|slot| constraints.first_violation(slot).is_none());
+            .filter(|slot| constraints.allows_preemption(slot));
         if let Some(slot) = slot
-            && let Some(victims) = select_victims(self.state, name, slot, self.request, chosen_victims)
+            && let Some(victims) = select_victims(
+                self.state,
+                name,
+                slot,
+                self.preemptor,
+                constraints,
+                chosen_victims,
+            )
         {
             self.evaluated.insert(preemption_cost(&victims, name), victims);
         }
@@ -222,9 +246,16 @@ fn select_victims<'a>(
     state: &'a State,
     name: &str,
     slot: &NodeInfo,
-    request: &PlacementRequest,
+    preemptor: &Preemptor,
+    constraints: &InterPodConstraints,
     chosen_victims: &BTreeSet<ObjectKey>,
 ) -> Option<Vec<Victim<'a>>> {
+    let Preemptor {
+        request,
+        shape,
+        claim_users,
+    } = preemptor;
+    let mut leaving = Vec::new();
     let mut slot = slot.clone();
     let mut staying: Vec<(&ObjectKey, &Arc<PodRecord>)> = Vec::new();
     for (key, pod) in state.unfinished_pods_on(name) {
@@ -235,6 +266,8 @@ fn select_victims<'a>(
         slot.release(requests);
         if pod.is_active() && !chosen_victims.contains(key) {
             staying.push((key, pod));
+        } else {
+            leaving.push(PodShape::for_pod(key, pod));
         }
     }
     if !slot.fits(request.template, request.pinned) {
@@ -262,6 +295,11 @@ fn select_victims<'a>(
     staying.reverse();
     staying.sort_by_key(|victim| !victim.violates_budget);
     staying.retain(|victim| {
+        if claim_users.contains(&victim.key)
+            || constraints.conflicts_with(state, shape, &slot, &PodShape::for_pod(victim.key, victim.pod))
+        {
+            return true;
+        }
         slot.reserve(&victim.pod.template.requests);
         let fits = slot.fits(request.template, request.pinned);
         if !fits {
@@ -269,5 +307,12 @@ fn select_victims<'a>(
         }
         !fits
     });
-    Some(staying)
+    leaving.extend(
+        staying
+            .iter()
+            .map(|victim| PodShape::for_pod(victim.key, victim.pod)),
+    );
+    constraints
+        .allows_without(state, shape, &slot, &leaving)
+        .then_some(staying)
 }

@@ -361,3 +361,53 @@ fn victims_are_chosen_by_priority_then_count_then_age() {
         assert_eq!(status.nominated_node_name, "n2", "{pods:?}");
     }
 }
+
+/// Returns a pod without requests that has the label `app`. Each term is a kind of required affinity and the `app` that it selects.
+fn pod_with_terms(name: &str, app: &str, class: &str, terms: &[(&str, &str)]) -> Object {
+    let terms = terms.iter().map(|(kind, other)| {
+        format!(
+            "{kind}: {{requiredDuringSchedulingIgnoredDuringExecution: \
+             [{{topologyKey: kubernetes.io/os, labelSelector: {{matchLabels: {{app: {other}}}}}}}]}}"
+        )
+    });
+    testkit_state::parse(&format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, namespace: default, labels: {{app: {app}}}}}, \
+         spec: {{priorityClassName: {class}, affinity: {{{}}}, containers: [{{name: main, image: 'web:1'}}]}}}}",
+        Vec::from_iter(terms).join(", ")
+    ))
+}
+
+#[test]
+fn anti_affinity_in_either_direction_preempts_only_the_conflicting_pod() {
+    let (avoids_web, avoids_db) = ([("podAntiAffinity", "web")], [("podAntiAffinity", "db")]);
+    for (of_old, of_new) in [(&avoids_db[..], &[][..]), (&[][..], &avoids_web[..])] {
+        let mut cluster = small_cluster(&["n1"]);
+        cluster.put(pod_with_terms("old", "web", "middle", of_old));
+        cluster.put(pod_with_terms("other", "mail", "low", &[]));
+        cluster.converge(|_| {});
+        cluster.put(pod_with_terms("new", "db", "high", of_new));
+        cluster.step();
+        // The victim's replacement must not take its place while it terminates.
+        cluster.put(pod_with_terms("replacement", "web", "middle", of_old));
+        cluster.converge(|_| {});
+        assert_eq!(placements(&cluster), ["- replacement", "n1 new", "n1 other"]);
+    }
+}
+
+#[test]
+fn no_pod_is_preempted_if_a_constraint_would_still_fail() {
+    let terms = [("podAntiAffinity", "web"), ("podAffinity", "web")];
+    // The second conflicting pod has the same priority, or is on another node of the domain, or the preemptor needs its victims.
+    for (nodes, class, count) in [(1, "high", 1), (2, "low", 1), (1, "low", 2)] {
+        let mut cluster = small_cluster(&["n1", "n2"][..nodes]);
+        cluster.put(pod_with_terms("a", "web", "low", &[]));
+        cluster.put(pod_with_terms("b", "web", class, &[]));
+        cluster.converge(|_| {});
+        cluster.put(pod_with_terms("new", "db", "high", &terms[..count]));
+        cluster.converge(|_| {});
+        assert_eq!(
+            placements(&cluster),
+            ["- new", "n1 a", format!("n{nodes} b").as_str()]
+        );
+    }
+}

@@ -2,10 +2,12 @@
 //!
 //! The objects are those that a kubelet writes (Kubernetes, pkg/volume/csi/nodeinfomanager).
 
+use std::collections::BTreeSet;
+
 use model::csi::NODE_ID_ANNOTATION;
 use model::{Kind, object};
 use proto::state::v1::{CsiReport, RegisteredDriver};
-use proto::v1::{CsiNode, CsiNodeDriver, ObjectMeta, OwnerReference, VolumeNodeResources};
+use proto::v1::{CsiNode, CsiNodeDriver, NodeWatchdog, ObjectMeta, OwnerReference, VolumeNodeResources};
 
 use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::identity;
@@ -23,7 +25,12 @@ impl ApplyContext {
             return reject(RejectionReason::Conflict, format!("{key} has a newer CSI report"));
         }
         status.csi_reports += 1;
+        if report.sequence == 0 {
+            // VolumeAttachments outlive the status of a Node that is deleted or restored.
+            status.volumes_attached = self.state.attached_volumes(&report.node);
+        }
         status.volumes_in_use.clone_from(&report.volumes_in_use);
+        status.watchdog = watchdog_promise(report);
         let meta = node.metadata.get_or_insert_default();
         let uid = meta.uid.clone();
         if report.drivers_known {
@@ -61,6 +68,20 @@ impl ApplyContext {
         }
         Ok(())
     }
+}
+
+/// Each report makes a new promise, to which an earlier verdict does not apply. Positions are stored, because the names can already fill
+/// half of a status.
+fn watchdog_promise(report: &CsiReport) -> Option<NodeWatchdog> {
+    let covered = BTreeSet::from_iter(&report.watchdog_volumes);
+    let positions = (0_u32..).zip(&report.volumes_in_use);
+    let volumes =
+        Vec::from_iter(positions.filter_map(|(position, name)| covered.contains(name).then_some(position)));
+    (report.watchdog_reset_ms > 0 && !volumes.is_empty()).then_some(NodeWatchdog {
+        reset_ms: report.watchdog_reset_ms,
+        volumes,
+        has_reset: false,
+    })
 }
 
 /// Sets the node id annotation and adds the topology labels. The labels outlive their driver, because PersistentVolumes select them.

@@ -68,8 +68,8 @@ impl ApplyContext {
                 self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
             (_, Kind::Node | Kind::CustomResourceDefinition) => self.erase_or_mark(&key, &record, false),
-            // A claim stays until no pod uses it, and a volume until its node has deleted the data.
-            (_, Kind::PersistentVolumeClaim | Kind::PersistentVolume) => {
+            // These objects stay while they are in use, and a volume also until its node has deleted the data.
+            (_, Kind::PersistentVolumeClaim | Kind::PersistentVolume | Kind::VolumeAttributesClass) => {
                 self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
             _ => {
@@ -246,6 +246,9 @@ impl ApplyContext {
         match &record {
             Record::Whole(_) if key.kind == Kind::PersistentVolumeClaim => self.remove_claim(key, &record)?,
             Record::Whole(_) if key.kind == Kind::PersistentVolume => self.remove_volume(key, &record)?,
+            Record::Whole(_) if key.kind == Kind::VolumeAttributesClass => {
+                self.remove_attributes_class(key, &record)?
+            }
             Record::Pod(pod) if !pod.template.finalizers().is_empty() => {
                 let mut terminating = pod.as_ref().clone();
                 if terminating.deleted.is_none() {
@@ -286,7 +289,8 @@ impl ApplyContext {
             Record::Whole(_) => match key.kind {
                 Kind::Namespace => !self.is_namespace_in_use(key.name()),
                 Kind::CustomResourceDefinition => !self.is_crd_in_use(key),
-                Kind::PersistentVolumeClaim | Kind::PersistentVolume => false, // a reconciler removes these
+                // A reconciler removes these.
+                Kind::PersistentVolumeClaim | Kind::PersistentVolume | Kind::VolumeAttributesClass => false,
                 _ => true,
             },
         };

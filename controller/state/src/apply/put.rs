@@ -321,6 +321,7 @@ impl ApplyContext {
         self.store(key.clone(), new);
         self.expand_volume(key);
         self.announce_csi_expansion(key, old);
+        self.finish_rebinding(key, old);
         self.erase_if_finalized(key, &before.finalizers);
         Ok(())
     }

@@ -13,6 +13,7 @@
 //! | finished pods | unbound and still finished, so they do not run again |
 //! | terminating pods | removed, because their containers no longer exist |
 //! | unfinished volume operations | failed, and their staged volumes are dropped |
+//! | single-node CSI volumes | held until an operator releases them: see [`crate::kinds::storage::restore_hold`] |
 //! | the revision | raised by [`REVISION_JUMP`], which expires all watches of the old cluster |
 
 use std::collections::BTreeSet;
@@ -318,10 +319,14 @@ impl ApplyContext {
         Ok(())
     }
 
-    /// Migrates roles and EndpointSlices as an upgrade from the backup's schema level would.
+    /// Migrates roles and EndpointSlices as an upgrade from the backup's schema level would, and holds the CSI volumes.
     fn migrate_objects(&mut self, backup_level: u32) {
         let roles = crate::rbac::legacy_verbs::migrated_roles(&self.state, backup_level);
-        for (key, mut migrated) in roles.into_iter().chain(self.state.migrated_slices(backup_level)) {
+        let (slices, held) = (
+            self.state.migrated_slices(backup_level),
+            self.state.objects_with_restore_hold(),
+        );
+        for (key, mut migrated) in roles.into_iter().chain(slices).chain(held) {
             self.state.revision += 1;
             object::meta_mut(&mut migrated).resource_version = self.state.revision.to_string();
             self.state.insert(key, Record::Whole(Arc::new(migrated)));

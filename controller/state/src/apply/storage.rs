@@ -1,6 +1,9 @@
 //! Binds PersistentVolumeClaims to volumes, and releases or deletes volumes after their claims.
 
+mod adopt;
+mod attached_volumes;
 mod attachments;
+mod rebind;
 mod replace;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +42,7 @@ impl ApplyContext {
         node: &str,
     ) -> Result<(), Rejection> {
         for name in storage::claim_names(spec, pod.name()) {
-            let claim = self.state.usable_claim(pod, &name).cloned();
+            let claim = self.state.usable_claim(pod, &name, &[]).cloned();
             let bound = claim.and_then(|claim| self.select_and_bind_volume(claim, node));
             if let Err(why) = bound {
                 return reject(
@@ -188,8 +191,14 @@ impl ApplyContext {
         });
         let spec = claim.spec.get_or_insert_default();
         let name = volume.metadata.as_ref().map_or("", |meta| &meta.name);
+        // A pre-bound volume can have another class. The claim keeps its own, which is immutable in its manifest and counted by quotas.
+        if spec.storage_class_name.is_none()
+            || !spec.volume_name.is_empty()
+            || !self.state.supports(Feature::PreboundVolumes)
+        {
+            spec.storage_class_name = Some(of_volume.storage_class_name.clone());
+        }
         name.clone_into(&mut spec.volume_name);
-        spec.storage_class_name = Some(of_volume.storage_class_name.clone());
         let status = claim.status.get_or_insert_default();
         BOUND.clone_into(&mut status.phase);
         status.access_modes.clone_from(&of_volume.access_modes);
@@ -207,8 +216,11 @@ impl ApplyContext {
 
     /// Keeps the binding fields of a claim or volume if a manifest omits them. A claim's capacity follows its new request.
     pub(super) fn keep_binding(&self, new: &mut Object, old: &Object) -> Result<(), Rejection> {
+        self.state.keep_protection(new, old);
         if let Some(volume) = object::of::<PersistentVolume>(old) {
-            keep_claim_ref(new, volume);
+            if !self.check_rebinding(new, volume)? {
+                keep_claim_ref(new, volume);
+            }
             self.reclaim_after_policy_change(new, volume);
             return Ok(());
         }
@@ -340,12 +352,7 @@ impl ApplyContext {
         if let Some(pod) = self.state.users_of_claim(claim).first() {
             return reject(RejectionReason::Conflict, format!("{key} is in use by {pod}"));
         }
-        if !record.finalizers().is_empty() {
-            return reject(
-                RejectionReason::Conflict,
-                format!("{key} is kept by its finalizers"),
-            );
-        }
+        self.check_finalizers(key, record)?;
         let volume = self.state.bound_volume(claim).cloned();
         self.erase(key);
         let Some(mut volume) = volume else { return Ok(()) };
@@ -354,7 +361,8 @@ impl ApplyContext {
         let is_attached = self.state.is_attached(&volume);
         let meta = volume.metadata.get_or_insert_default();
         let volume_key = ObjectKey::new(Kind::PersistentVolume, "", &meta.name);
-        if stays && !is_attached && meta.deletion_timestamp.is_some() && meta.finalizers.is_empty() {
+        let finalizers = self.state.foreign_finalizers(volume_key.kind, &meta.finalizers);
+        if stays && !is_attached && meta.deletion_timestamp.is_some() && finalizers.is_empty() {
             self.erase(&volume_key); // the data stays on the disk
             return Ok(());
         }
@@ -376,12 +384,7 @@ impl ApplyContext {
         if self.state.is_attached(volume) {
             return reject(RejectionReason::Conflict, format!("{key} has a VolumeAttachment"));
         }
-        if !record.finalizers().is_empty() {
-            return reject(
-                RejectionReason::Conflict,
-                format!("{key} is kept by its finalizers"),
-            );
-        }
+        self.check_finalizers(key, record)?;
         if let Some(node) = node_name(volume).filter(|_| storage::needs_data_deletion(volume))
             && self.state.node(node).is_some()
         {
@@ -392,6 +395,33 @@ impl ApplyContext {
         }
         self.erase(key);
         Ok(())
+    }
+
+    pub(super) fn remove_attributes_class(
+        &mut self,
+        key: &ObjectKey,
+        record: &Record,
+    ) -> Result<(), Rejection> {
+        if let Some(user) = self.state.attributes_class_user(key.name()) {
+            return reject(RejectionReason::Conflict, format!("{key} is in use by {user}"));
+        }
+        self.check_finalizers(key, record)?;
+        self.erase(key);
+        Ok(())
+    }
+
+    fn check_finalizers(&self, key: &ObjectKey, record: &Record) -> Result<(), Rejection> {
+        match self
+            .state
+            .foreign_finalizers(key.kind, record.finalizers())
+            .is_empty()
+        {
+            true => Ok(()),
+            false => reject(
+                RejectionReason::Conflict,
+                format!("{key} is kept by its finalizers"),
+            ),
+        }
     }
 
     /// Applies a node's report about the volumes on its disk.
@@ -415,10 +445,12 @@ impl ApplyContext {
                 self.store(key, object::from(volume));
                 self.resend_pods_with_claim(node, &owner);
             } else if report.removed && storage::needs_data_deletion(&volume) {
-                let kept = volume
-                    .metadata
-                    .as_ref()
-                    .is_some_and(|meta| !meta.finalizers.is_empty());
+                let kept = volume.metadata.as_ref().is_some_and(|meta| {
+                    !self
+                        .state
+                        .foreign_finalizers(key.kind, &meta.finalizers)
+                        .is_empty()
+                });
                 if !kept {
                     self.erase(&key);
                 }

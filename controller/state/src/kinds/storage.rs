@@ -9,8 +9,10 @@ pub mod binding_options;
 pub mod external;
 pub(crate) mod index;
 mod operations;
+pub mod protection;
 pub mod reattach;
 pub mod replacement;
+pub mod restore_hold;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +33,9 @@ use crate::key::ObjectKey;
 use crate::kinds::pod_ordinal;
 use crate::record::PodRecord;
 use crate::store::State;
+
+/// The phase of a claim whose volume was given to another claim.
+pub(crate) const LOST: &str = "Lost";
 
 /// The nodes that a pod's claims allow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -133,6 +138,15 @@ pub fn has_per_pod_claims(spec: &PodSpec) -> bool {
     })
 }
 
+/// Whether a claim has the access mode ReadWriteOncePod.
+pub fn is_single_pod(claim: &PersistentVolumeClaim) -> bool {
+    claim
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.access_modes)
+        .any(|mode| mode == READ_WRITE_ONCE_POD)
+}
+
 /// Whether the volume's node must delete its data.
 pub fn needs_data_deletion(volume: &PersistentVolume) -> bool {
     let meta = volume.metadata.as_ref();
@@ -212,11 +226,25 @@ impl State {
 
     /// Returns the nodes that a pod's claims allow, or the reason why they allow none.
     pub fn claim_placement(&self, pod: &ObjectKey, spec: &PodSpec) -> Result<ClaimPlacement, ClaimError> {
+        self.claim_placement_without(pod, spec, &[])
+    }
+
+    /// Like [`Self::claim_placement`], after a preemption of `victims` has freed their ReadWriteOncePod claims.
+    pub fn claim_placement_without(
+        &self,
+        pod: &ObjectKey,
+        spec: &PodSpec,
+        victims: &[&ObjectKey],
+    ) -> Result<ClaimPlacement, ClaimError> {
         let mut reach = ClaimPlacement::default();
         for name in claim_names(spec, pod.name()) {
             let nowhere = |why: String| ClaimError(format!("pvc/{name}: {why}"));
-            let claim = self.usable_claim(pod, &name).map_err(nowhere)?;
+            let claim = self.usable_claim(pod, &name, victims).map_err(nowhere)?;
             let offer = self.binding_options(claim).map_err(|why| nowhere(why.0))?;
+            let mut volumes = offer.candidates.iter().filter_map(|it| self.csi_volume(it));
+            if let Some(why) = volumes.find_map(|it| self.restore_hold_reason(&it)) {
+                return Err(nowhere(why));
+            }
             reach.binds_claim |= !offer.is_bound;
             let Some(nodes) = offer.nodes(self) else {
                 continue;
@@ -231,14 +259,19 @@ impl State {
     }
 
     /// Returns a claim if the pod may use it now, or the reason why it may not.
-    pub(crate) fn usable_claim(&self, pod: &ObjectKey, name: &str) -> Result<&PersistentVolumeClaim, String> {
+    pub(crate) fn usable_claim(
+        &self,
+        pod: &ObjectKey,
+        name: &str,
+        victims: &[&ObjectKey],
+    ) -> Result<&PersistentVolumeClaim, String> {
         let claim = self.claim(pod.namespace(), name);
         let claim = claim.ok_or_else(|| "it does not exist; the pod waits for it".to_owned())?;
         let meta = claim.metadata.as_ref();
         if meta.is_some_and(|meta| meta.deletion_timestamp.is_some()) {
             return Err("it is being deleted".to_owned());
         }
-        if let Some(reason) = self.hold_reason(claim) {
+        if let Some(reason) = self.operation_obstacle(pod, claim) {
             return Err(reason);
         }
         if let Some(record) = self.records.get(pod).and_then(|record| record.pod())
@@ -251,9 +284,10 @@ impl State {
         {
             return Err("it is not owned by the pod, whose ephemeral volume needs this name".to_owned());
         }
-        let modes = claim.spec.as_ref().map_or(&[][..], |spec| &spec.access_modes);
-        if modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD)
-            && let Some(other) = self.users_of_claim(claim).into_iter().find(|other| *other != pod)
+        if let Some(other) = self
+            .competing_users(pod, claim)
+            .into_iter()
+            .find(|other| !victims.contains(other))
         {
             return Err(format!(
                 "pod/{} uses it, and it is for one pod ({READ_WRITE_ONCE_POD})",
@@ -261,6 +295,30 @@ impl State {
             ));
         }
         Ok(claim)
+    }
+
+    /// Returns the pods that prevent the binding of `pod`, because they use a ReadWriteOncePod claim.
+    ///
+    /// As in Kubernetes, a pod whose `nodeName` is the node of such a pod is bound, and waits there. That is safe only for a CSI volume
+    /// with the same access mode, which the agent publishes for one pod at a time.
+    pub fn competing_users(&self, pod: &ObjectKey, claim: &PersistentVolumeClaim) -> Vec<&ObjectKey> {
+        if !is_single_pod(claim) {
+            return Vec::new();
+        }
+        let record = |key: &ObjectKey| self.records.get(key).and_then(|record| record.pod());
+        let volume = self
+            .bound_volume(claim)
+            .filter(|volume| csi::source(volume).is_some());
+        let is_enforced = volume
+            .and_then(|it| it.spec.as_ref())
+            .is_some_and(|it| it.access_modes == [READ_WRITE_ONCE_POD]);
+        let spec = record(pod)
+            .and_then(|pod| pod.template.spec())
+            .filter(|_| is_enforced);
+        let named = spec.map_or("", |spec| spec.node_name.as_str());
+        let mut users = self.users_of_claim(claim);
+        users.retain(|other| *other != pod && record(other).is_none_or(|other| other.node != named));
+        users
     }
 
     /// Returns the bound, unfinished pods that mount a claim. They block its deletion.
@@ -358,6 +416,14 @@ impl State {
                 path,
                 size: capacity_bytes(bound),
                 image: bound.status.as_ref().is_some_and(|status| status.image),
+                block: bound
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.volume_mode == csi::BLOCK),
+                fs_type: match place {
+                    Some(VolumeSource::Local(local)) => local.fs_type.clone().unwrap_or_default(),
+                    _ => String::new(),
+                },
             });
         }
         let containers = spec.init_containers.iter_mut().chain(&mut spec.containers);

@@ -72,7 +72,18 @@ const TABLE: &[Group] = &[
     Group {
         place: Place::CsiDriver,
         gate: Gate::None,
-        keys: &[(csi::DETACH_REVOKES_ACCESS_ANNOTATION, validate_bool)],
+        keys: &[
+            (csi::DETACH_REVOKES_ACCESS_ANNOTATION, validate_bool),
+            (csi::TOPOLOGY_KEYS_ANNOTATION, |it| {
+                it.split(',')
+                    .try_for_each(|key| Ok(crate::name::validate_label_key(key)?))
+            }),
+        ],
+    },
+    Group {
+        place: Place::Kinds(&[Kind::Namespace, Kind::VolumeAttachment]),
+        gate: Gate::None,
+        keys: &[(csi::RESTORE_HOLD_ANNOTATION, accept_any)],
     },
     Group {
         place: Place::Cluster,

@@ -99,7 +99,18 @@ impl Reconciler {
         if triggers.csi.record(key, [before, after]) {
             self.pending.claims_changed();
         }
+        let classes = before
+            .into_iter()
+            .flat_map(storage::protection::attributes_classes);
+        triggers
+            .keys
+            .extend(classes.map(|name| ObjectKey::new(Kind::VolumeAttributesClass, "", name)));
         match key.kind {
+            Kind::Namespace | Kind::VolumeAttachment
+                if metas[0].is_some_and(storage::restore_hold::has_restore_hold) =>
+            {
+                self.pending.claims_changed();
+            }
             Kind::Node if storage::reattach::affects_claims(before, after) => {
                 self.pending.claims_changed();
                 triggers.has_storage_changed = true;

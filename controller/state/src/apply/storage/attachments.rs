@@ -42,7 +42,7 @@ impl ApplyContext {
         })
     }
 
-    /// Checks that the node of a new binding has no stale mount of the pod's volumes.
+    /// Checks that the node of a new binding has no stale mount of the pod's volumes, and that no machine from before a restore can have one.
     pub(super) fn check_stale_mounts(
         &self,
         pod: &ObjectKey,
@@ -50,6 +50,9 @@ impl ApplyContext {
         node: &str,
     ) -> Result<(), Rejection> {
         let volumes = self.state.csi_volumes_of(pod, spec);
+        if let Some(why) = volumes.iter().find_map(|it| self.state.restore_hold_reason(it)) {
+            return reject(RejectionReason::Conflict, format!("{pod} cannot be bound: {why}"));
+        }
         let Some(volume) = volumes
             .iter()
             .find(|volume| volume.nodes_with_stale_mount().contains(node))

@@ -26,6 +26,7 @@ impl ApplyContext {
             Some(Step::Stage(stage)) => self.stage_volume(replace, stage),
             Some(Step::Hold(hold)) => self.hold_claim(replace, *hold),
             Some(Step::Switch(switch)) => self.switch_volume(replace, switch),
+            Some(Step::Adopt(adoption)) => self.adopt_volume(replace, adoption),
             Some(Step::Abort(_)) => match self.own_staged_volume(replace) {
                 Some(staged) => self.retire_volume(staged),
                 None => Ok(()),
@@ -243,7 +244,7 @@ impl ApplyContext {
         }
     }
 
-    fn replaceable_claim(
+    pub(super) fn replaceable_claim(
         &self,
         replace: &ReplaceVolume,
     ) -> Result<(ObjectKey, PersistentVolumeClaim), Rejection> {

@@ -13,8 +13,9 @@ use proto::Feature;
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
 
 use super::external::{self, Provisioning};
+use super::index::VolumePool;
 use super::reattach::OrphanedVolume;
-use super::{ClaimError, is_bound};
+use super::{ClaimError, LOST, is_bound};
 use crate::key::ObjectKey;
 use crate::record::millis;
 use crate::store::State;
@@ -207,6 +208,12 @@ impl State {
         let Some(volume) = self.volume(name) else {
             return Err(format!("there is no volume {name}"));
         };
+        // The volume has had another owner since, whose data the claim must not get.
+        if csi::source(volume).is_some() && claim.status.as_ref().is_some_and(|status| status.phase == LOST) {
+            return Err(format!(
+                "its volume {name} was given to another claim: delete this claim"
+            ));
+        }
         let phase = volume.status.as_ref().map_or("", |status| &status.phase);
         let meta = volume.metadata.as_ref();
         if meta.is_some_and(|meta| meta.deletion_timestamp.is_some()) {
@@ -240,8 +247,13 @@ impl State {
         let wanted = requested_bytes(spec).unwrap_or(0);
         // Only a volume that was created for such a claim has the requested data.
         let has_data_source = spec.data_source.is_some() || spec.data_source_ref.is_some();
-        let volumes = self.entries(Kind::PersistentVolume, None, None);
-        let volumes = volumes.filter_map(|(_, record)| record.typed::<PersistentVolume>());
+        let reserved = claim
+            .metadata
+            .iter()
+            .map(|it| VolumePool::Reserved(it.namespace.as_str().into(), it.name.as_str().into()));
+        let pools = reserved.chain([VolumePool::Class(class.into())]);
+        let keys = pools.flat_map(|pool| self.indices.storage.available_volumes.get(pool));
+        let volumes = keys.filter_map(|key| self.records.get(key)?.typed::<PersistentVolume>());
         let fitting = volumes.filter_map(|volume| {
             let (of, meta) = (volume.spec.as_ref()?, volume.metadata.as_ref()?);
             let size = quantity::from_proto(of.capacity.get(STORAGE)?).ok()?.bytes();
@@ -251,8 +263,7 @@ impl State {
             };
             // Kubernetes, component-helpers, `FindMatchingVolume`. `is_free` checks that the reference names this claim.
             let is_prebound = of.claim_ref.is_some() && self.supports(Feature::PreboundVolumes);
-            let fits = volume.status.as_ref()?.phase == "Available"
-                && meta.deletion_timestamp.is_none()
+            let fits = meta.deletion_timestamp.is_none()
                 && (is_prebound || of.storage_class_name == class && is_selected)
                 && size >= wanted
                 && spec
@@ -292,7 +303,10 @@ impl State {
 }
 
 /// Returns a field that must be equal in a volume and its claim, but differs.
-fn mismatched_field(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
+pub(crate) fn mismatched_field(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> Option<&'static str> {
     let (volume, claim) = (volume.spec.as_ref()?, claim.spec.as_ref()?);
     if (volume.volume_mode == csi::BLOCK) != (claim.volume_mode == csi::BLOCK) {
         return Some("volumeMode");

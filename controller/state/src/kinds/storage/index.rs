@@ -6,12 +6,13 @@ use std::sync::Arc;
 use imbl::OrdSet;
 use model::Kind;
 use model::kinds::persistent_volume_claim::SELECTED_NODE_ANNOTATION;
-use proto::v1::{PersistentVolumeClaim, VolumeAttachment};
+use proto::v1::{PersistentVolume, PersistentVolumeClaim, VolumeAttachment};
 use smol_str::SmolStr;
 
 use super::attachments::{unique_name, volume_name, volumes_in_use};
 use super::claim_keys;
 use super::external::awaits_external_scheduler;
+use super::protection::attributes_classes;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record};
 
@@ -31,12 +32,42 @@ pub(crate) struct StorageIndex {
     pub(super) nodes_by_unique_name: Relation<SmolStr, ObjectKey>,
     pub(super) attachments_by_volume: Relation<SmolStr, ObjectKey>,
     pub(super) attachments_by_node: Relation<SmolStr, ObjectKey>,
+    /// The PersistentVolumes in the phase `Available`.
+    pub(super) available_volumes: Relation<VolumePool, ObjectKey>,
+    /// The claims and volumes that name each VolumeAttributesClass.
+    pub(super) users_by_attributes_class: Relation<SmolStr, ObjectKey>,
+}
+
+/// The claims that an available volume can match.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum VolumePool {
+    /// The claims of a StorageClass.
+    Class(SmolStr),
+    /// The claim with the namespace and the name in the volume's `claimRef`.
+    Reserved(SmolStr, SmolStr),
+}
+
+fn pool_of(volume: &PersistentVolume) -> Option<VolumePool> {
+    let spec = volume.spec.as_ref()?;
+    (volume.status.as_ref()?.phase == "Available").then(|| match &spec.claim_ref {
+        Some(claim) => VolumePool::Reserved(claim.namespace.as_str().into(), claim.name.as_str().into()),
+        None => VolumePool::Class(spec.storage_class_name.as_str().into()),
+    })
 }
 
 impl StorageIndex {
     pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         let sides = [old, new];
         let entry = |name: &str| (SmolStr::from(name), key.clone());
+        if matches!(key.kind, Kind::PersistentVolumeClaim | Kind::PersistentVolume) {
+            self.users_by_attributes_class
+                .update(sides, |record| match record {
+                    Record::Whole(object) => attributes_classes(object).map(entry).collect(),
+                    Record::Pod(_) => Vec::new(),
+                });
+            self.available_volumes
+                .update(sides, |record| Some((pool_of(record.typed()?)?, key.clone())));
+        }
         match key.kind {
             Kind::Pod => self.update_pod(key, sides.map(|side| side?.pod().map(Arc::as_ref))),
             Kind::PersistentVolumeClaim => self.pending_claims_by_node.update(sides, |record| {

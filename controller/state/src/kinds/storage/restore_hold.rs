@@ -1,0 +1,68 @@
+//! Keeps pods away from single-node CSI volumes after a cluster restore.
+//!
+//! Since the backup, any volume may have moved, even to a machine that the backup does not list, and the old cluster may still run. No report
+//! of a known node can disprove that, so an operator must release the hold. A restore unbinds all pods, so it suffices to reject bindings.
+
+use model::csi::RESTORE_HOLD_ANNOTATION;
+use model::{Kind, csi, object};
+use proto::v1::{Object, ObjectMeta};
+
+use super::attachments::CsiVolume;
+use crate::key::ObjectKey;
+use crate::store::State;
+
+/// The namespace whose annotations apply to the whole cluster.
+const NAMESPACE: &str = "kube-system";
+
+impl State {
+    /// Returns the objects of a backup that get the annotation. A backup without CSI objects has none.
+    pub(crate) fn objects_with_restore_hold(&self) -> Vec<(ObjectKey, Object)> {
+        let all = |kind| self.entries(kind, None, None);
+        let has_driver = all(Kind::CsiDriver).chain(all(Kind::CsiNode)).next().is_some();
+        if !has_driver
+            && !all(Kind::PersistentVolume).any(|(_, it)| it.typed().and_then(csi::source).is_some())
+        {
+            return Vec::new();
+        }
+        let namespace = all(Kind::Namespace).filter(|(key, _)| key.name() == NAMESPACE);
+        let held = namespace.chain(all(Kind::VolumeAttachment)).map(|(key, record)| {
+            let mut object = record.object(key);
+            let annotations = &mut object::meta_mut(&mut object).annotations;
+            annotations.insert(RESTORE_HOLD_ANNOTATION.to_owned(), "true".to_owned());
+            (key.clone(), object)
+        });
+        held.collect()
+    }
+
+    /// Returns why no pod of this volume may be bound.
+    pub(crate) fn restore_hold_reason(&self, volume: &CsiVolume) -> Option<String> {
+        if !volume.is_single_node() {
+            return None;
+        }
+        if self
+            .namespace(NAMESPACE)
+            .and_then(|it| it.metadata.as_ref())
+            .is_some_and(has_restore_hold)
+        {
+            return Some(format!(
+                "the cluster was restored from a backup, and an old machine may still write to the volume: power off or reboot and rejoin \
+                 all old nodes, then run `ctl annotate namespace {NAMESPACE} {RESTORE_HOLD_ANNOTATION}-`"
+            ));
+        }
+        // The status of such an attachment is outdated: its device may belong to another volume by now.
+        let node = volume.attached_nodes().into_iter().find(|node| {
+            volume
+                .attachment(node)
+                .and_then(|it| it.metadata.as_ref())
+                .is_some_and(has_restore_hold)
+        })?;
+        Some(format!(
+            "its VolumeAttachment from the backup is not detached yet: rejoin node {node}, or power it off and delete that object"
+        ))
+    }
+}
+
+/// Whether an object has the annotation of a cluster restore.
+pub fn has_restore_hold(meta: &ObjectMeta) -> bool {
+    meta.annotations.contains_key(RESTORE_HOLD_ANNOTATION)
+}
