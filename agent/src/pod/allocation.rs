@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use model::pod_spec::resize::RESOURCES;
 use model::pod_spec::{pod_resources, sidecar};
 use model::quantity::{self, Amount};
-use proto::v1::{Container, PodSpec, Quantity};
+use proto::v1::{Container, PodSpec, Quantity, ResourceRequirements};
 use serde::{Deserialize, Serialize};
 
 use crate::node_status::ResourceAmounts;
@@ -14,7 +14,7 @@ use crate::node_status::ResourceAmounts;
 /// The sizes of the containers and sidecars that specify any, by name.
 pub(crate) type Sizes = BTreeMap<String, Size>;
 
-/// A container's CPU and memory quantities, as written in the manifest.
+/// The CPU and memory quantities of a container or a whole pod, as written in the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Size {
@@ -23,24 +23,35 @@ pub(crate) struct Size {
 }
 
 impl Size {
-    fn from_container(container: &Container) -> Size {
+    pub(crate) fn new(resources: Option<&ResourceRequirements>) -> Size {
         let some = |amounts: &BTreeMap<String, Quantity>| {
             let found = RESOURCES.iter().filter_map(|name| amounts.get_key_value(*name));
             found
                 .map(|(name, amount)| (name.clone(), amount.text.clone()))
                 .collect()
         };
-        let resources = container.resources.as_ref();
         resources.map_or_else(Size::default, |resources| Size {
             requests: some(&resources.requests),
             limits: some(&resources.limits),
         })
     }
+
+    /// Replaces the CPU and memory in `resources`.
+    pub(crate) fn write_to(self, resources: &mut ResourceRequirements) {
+        for (amounts, texts) in [
+            (&mut resources.requests, self.requests),
+            (&mut resources.limits, self.limits),
+        ] {
+            amounts.retain(|name, _| !RESOURCES.contains(&name.as_str()));
+            amounts.extend(texts.into_iter().map(|(name, text)| (name, Quantity { text })));
+        }
+    }
 }
 
 /// The sizes in a spec.
 pub(crate) fn sizes_of(spec: &PodSpec) -> Sizes {
-    let all = sidecar::long_running(spec).map(|container| (&container.name, Size::from_container(container)));
+    let all = sidecar::long_running(spec)
+        .map(|container| (&container.name, Size::new(container.resources.as_ref())));
     let some = all.filter(|(_, size)| *size != Size::default());
     some.map(|(name, size)| (name.clone(), size)).collect()
 }
@@ -53,14 +64,7 @@ pub(crate) fn apply_sizes(spec: &mut PodSpec, sizes: &Sizes) {
         .filter(|one| sidecar::is_sidecar(one));
     for container in sidecars.chain(&mut spec.containers) {
         let size = sizes.get(&container.name).cloned().unwrap_or_default();
-        let resources = container.resources.get_or_insert_default();
-        for (amounts, texts) in [
-            (&mut resources.requests, size.requests),
-            (&mut resources.limits, size.limits),
-        ] {
-            amounts.retain(|name, _| !RESOURCES.contains(&name.as_str()));
-            amounts.extend(texts.into_iter().map(|(name, text)| (name, Quantity { text })));
-        }
+        size.write_to(container.resources.get_or_insert_default());
     }
 }
 

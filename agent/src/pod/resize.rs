@@ -36,7 +36,7 @@ pub(super) struct ResizeState {
     pending: Option<PendingResize>,
     /// The reason why the kernel does not enforce the allocated size yet.
     blocker: Option<ResizeBlocker>,
-    /// The actual resources of the running containers, by name.
+    /// The actual resources of the running containers by name, and of the pod under [`cgroups::POD_LEVEL`].
     actual: BTreeMap<String, ResourceRequirements>,
 }
 
@@ -59,6 +59,16 @@ impl Actor {
         let mut pod = Arc::clone(&desired_pod);
         if *allocated != desired_sizes {
             allocation::apply_sizes(Arc::make_mut(&mut pod).spec.get_or_insert_default(), allocated);
+            self.record.resized = true;
+        }
+        let desired = allocation::Size::new(spec.resources.as_ref());
+        let allocated = self
+            .record
+            .allotted_pod_level
+            .get_or_insert_with(|| desired.clone());
+        if *allocated != desired {
+            let spec = Arc::make_mut(&mut pod).spec.get_or_insert_default();
+            allocated.clone().write_to(spec.resources.get_or_insert_default());
             self.record.resized = true;
         }
         self.node.allocations.set(
@@ -129,7 +139,10 @@ impl Actor {
         };
         let desired_sizes = allocation::sizes_of(spec);
         let before = self.resizing.pending.take();
-        if self.record.allotted.as_ref() == Some(&desired_sizes) {
+        let pod_level = Some(allocation::Size::new(spec.resources.as_ref()));
+        if self.record.allotted.as_ref() == Some(&desired_sizes)
+            && self.record.allotted_pod_level == pod_level
+        {
             return false;
         }
         if let Err(pending) = self.node.allocations.try_resize(
@@ -148,6 +161,7 @@ impl Actor {
             return false;
         }
         self.record.allotted = Some(desired_sizes);
+        self.record.allotted_pod_level = pod_level;
         self.reapply_allocated_size();
         // Refresh the volumes that expose the size. A container that crashed for lack of resources can restart at once.
         self.refresh.request();
@@ -237,6 +251,16 @@ impl Actor {
                 .requests
                 .retain(|name, _| RESOURCES.contains(&name.as_str()));
             one.allocated_resources = allocated.requests;
+        }
+        if let Some(allocated) = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()) {
+            status.resources = Some(
+                self.resizing
+                    .actual
+                    .get(cgroups::POD_LEVEL)
+                    .unwrap_or(allocated)
+                    .clone(),
+            );
+            status.allocated_resources.clone_from(&allocated.requests);
         }
         let pending = self.resizing.pending.as_ref();
         let pending = pending.map(|pending| (pending.reason, pending.message.clone()));

@@ -289,3 +289,32 @@ fn extended_resource_is_allocated_to_one_pod_at_a_time() {
     cluster.ctl_ok(&["delete", "pod/one"]);
     cluster.wait_ready("two");
 }
+
+#[test]
+fn container_without_limits_follows_a_pod_level_resize() {
+    if !can_run(
+        "container_without_limits_follows_a_pod_level_resize",
+        &["ip", "nft", "curl"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    let shared = "spec: {resources: {limits: {cpu: 200m, memory: 64Mi}}, ";
+    cluster.apply(&pod("box", "resources: {}").replace("spec: {", shared));
+    cluster.wait_ready("box");
+    for (millis, mebibytes) in [(500_u64, 128_u64), (300, 48)] {
+        let limits = json!({"cpu": format!("{millis}m"), "memory": format!("{mebibytes}Mi")});
+        let response = patch_by_rest(
+            &cluster,
+            "box",
+            &json!({"spec": {"resources": {"limits": limits}}}),
+        );
+        assert_eq!(response["kind"], "Pod", "{response}");
+        let resized = wait_for_resize(&cluster, "box", "");
+        assert_eq!(resized["status"]["resources"]["limits"], limits);
+        assert_eq!(
+            cgroup_limits(&cluster, "box"),
+            [[millis * 100; 2], [mebibytes << 20; 2]]
+        );
+    }
+}

@@ -16,6 +16,9 @@ use runtime::spec::ContainerSpec;
 use super::resources;
 use crate::host::durable;
 
+/// The key of the pod-level resources among those of the containers.
+pub(super) const POD_LEVEL: &str = "";
+
 /// The current run of a container.
 pub(super) struct Run {
     /// The container with its target size.
@@ -34,8 +37,8 @@ pub(super) struct Run {
 pub(super) enum ResizeBlocker {
     #[error("{0}")]
     Waiting(String),
-    /// Lowering the limit would cause an OOM kill.
-    #[error("{who} uses {} of memory, more than its new limit of {}: it keeps the old one until it uses less", format_bytes(*.uses), format_bytes(*.limit))]
+    /// Lowering the limit would cause an OOM kill. The message starts with the kubelet's phrase.
+    #[error("cannot set the memory limit ({limit}) below current usage: {who} uses {} of memory, more than its new limit of {}, and keeps the old one until it uses less", format_bytes(*.uses), format_bytes(*.limit))]
     MemoryInUse { who: String, uses: u64, limit: u64 },
     #[error("{0}")]
     Error(String),
@@ -98,9 +101,22 @@ pub(super) fn resize(
         let has = resources::read_back(&run.container, &values).map_err(to_blocker)?;
         seen.insert(run.container.name.clone(), has);
     }
-    done?;
-    check_memory_fits(&group, &whole, "the pod")?;
-    group.update(&whole).map_err(to_blocker)
+    let done = done
+        .and_then(|()| check_memory_fits(&group, &whole, "the pod"))
+        .and_then(|()| group.update(&whole).map_err(to_blocker));
+    if spec.resources.is_some() {
+        let mut values = group.effective_limits().map_err(to_blocker)?;
+        values.memory_low = None; // `set_memory_protection` manages it
+        let shared = Container {
+            resources: spec.resources.clone(),
+            ..Container::default()
+        };
+        seen.insert(
+            POD_LEVEL.to_owned(),
+            resources::read_back(&shared, &values).map_err(to_blocker)?,
+        );
+    }
+    done
 }
 
 /// Writes only the limits that are higher than the cgroup's current ones.

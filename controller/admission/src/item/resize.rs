@@ -1,4 +1,4 @@
-//! In-place resize: only the CPU and memory of a pod's containers may change. The state checks whether the new amounts are available.
+//! In-place resize: only the CPU and memory of a pod and its containers may change. The state checks whether the new amounts are available.
 
 use model::object;
 use model::pod_spec::resize;
@@ -18,17 +18,17 @@ pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> 
     let (Some(stored), Some(pod)) = (object::of::<Pod>(live), object::of::<Pod>(wanted)) else {
         return refuse("kind", "only pods can be resized");
     };
-    if !state.supports_resize() {
-        return refuse(
-            "spec",
-            "a controller is too old to resize pods: upgrade all controllers first",
-        );
-    }
     let none = PodSpec::default();
     let (before, after) = (
         stored.spec.as_ref().unwrap_or(&none),
         pod.spec.as_ref().unwrap_or(&none),
     );
+    if !state.supports(resize::required_feature(after)) {
+        return refuse(
+            "spec",
+            "a controller is too old to resize this pod: upgrade all controllers first",
+        );
+    }
     let pairs = before.containers.iter().zip(&after.containers).enumerate();
     let renamed = pairs.filter(|(_, (old, new))| old.name != new.name);
     let renamed = Vec::from_iter(renamed.flat_map(|(index, _)| {

@@ -20,10 +20,10 @@ impl State {
     }
 
     /// Returns why the pod's node can never grant these requests.
-    fn infeasible_reason(&self, pod: &PodRecord, wanted: &Requests) -> Option<String> {
+    fn infeasible_reason(&self, pod: &PodRecord, wanted: &Requests, feature: Feature) -> Option<String> {
         let name = &pod.node;
         let node = self.node(name)?;
-        if !schema_level::agent_supports(node, Feature::Resize) {
+        if !schema_level::agent_supports(node, feature) {
             return Some(format!(
                 "the agent of node {name} is of an earlier version: upgrade it first"
             ));
@@ -91,7 +91,10 @@ impl ApplyContext {
             return Ok(());
         }
         let (had, wanted) = (&old.template.requests, Requests::from_spec(spec));
-        if let Some(why) = self.state.infeasible_reason(old, &wanted) {
+        if let Some(why) = self
+            .state
+            .infeasible_reason(old, &wanted, resize::required_feature(spec))
+        {
             return refused(RejectionReason::Forbidden, why);
         }
         for (name, had, wanted, unit) in [

@@ -1,5 +1,6 @@
-//! In-place resize: changes the CPU and memory of an existing pod's containers (Kubernetes, KEP-1287).
+//! In-place resize: changes the CPU and memory of an existing pod and its containers (Kubernetes, KEP-1287 and KEP-5419).
 
+use proto::Feature;
 use proto::v1::{Container, ContainerResizePolicy, PodSpec, PodStatus, Quantity, ResourceRequirements};
 
 use crate::pod_spec::sidecar;
@@ -21,27 +22,37 @@ pub fn restarts_for(container: &Container, resource: &str) -> bool {
     policies.any(|policy| policy.resource_name == resource && policy.restart_policy == RESTART)
 }
 
+/// Returns the feature that the controllers and the pod's agent need for a resize to this spec.
+pub fn required_feature(spec: &PodSpec) -> Feature {
+    match spec.resources {
+        Some(_) => Feature::PodLevelResize,
+        None => Feature::Resize,
+    }
+}
+
 /// Whether a resize is pending or in progress.
 pub fn is_pending_or_in_progress(status: &PodStatus) -> bool {
     let mut conditions = status.conditions.iter();
     conditions.any(|condition| [PENDING, IN_PROGRESS].contains(&condition.r#type.as_str()))
 }
 
-/// Whether the requests or limits of any long-running container differ between the specs.
+/// Whether the requests or limits of the pod or of any long-running container differ between the specs.
 pub fn differs(before: &PodSpec, after: &PodSpec) -> bool {
     let mut pairs = sidecar::long_running(before).zip(sidecar::long_running(after));
-    pairs.any(|(before, after)| before.resources != after.resources)
+    before.resources != after.resources || pairs.any(|(before, after)| before.resources != after.resources)
 }
 
 /// Returns `before` with the CPU and memory amounts and the resize policies of `wanted`. Fails for changes that a resize cannot
 /// make.
 pub fn apply_resize(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldError>> {
-    if before.resources.is_some() {
-        let message = "a pod with pod-level resources cannot be resized: replace the pod";
-        return Err(vec![FieldError::new("spec.resources", message)]);
-    }
     let mut errors = Vec::new();
     let mut after = before.clone();
+    copy_resources(
+        &mut after.resources,
+        wanted.resources.as_ref(),
+        "spec.resources",
+        &mut errors,
+    );
     let lists = [
         (
             "initContainers",
@@ -54,7 +65,13 @@ pub fn apply_resize(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<F
         for (index, (container, wanted)) in containers.iter_mut().zip(wanted).enumerate() {
             let path = format!("spec.{list}[{index}].resources");
             if list == "containers" || sidecar::is_sidecar(container) {
-                copy_resources(container, wanted, &path, &mut errors);
+                container.resize_policy.clone_from(&wanted.resize_policy);
+                copy_resources(
+                    &mut container.resources,
+                    wanted.resources.as_ref(),
+                    &path,
+                    &mut errors,
+                );
             } else if container.resources != wanted.resources {
                 let message =
                     "cannot change: init containers can be resized only if they are sidecars".to_owned();
@@ -65,15 +82,19 @@ pub fn apply_resize(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<F
     if errors.is_empty() { Ok(after) } else { Err(errors) }
 }
 
-fn copy_resources(container: &mut Container, wanted: &Container, path: &str, errors: &mut Vec<FieldError>) {
-    container.resize_policy.clone_from(&wanted.resize_policy);
-    let Some(new) = wanted.resources.clone().or_else(|| {
-        let had_some = container.resources.is_some();
-        had_some.then(ResourceRequirements::default)
-    }) else {
+fn copy_resources(
+    current: &mut Option<ResourceRequirements>,
+    wanted: Option<&ResourceRequirements>,
+    path: &str,
+    errors: &mut Vec<FieldError>,
+) {
+    if current.is_none() && wanted.is_none() {
         return;
-    };
-    let old = container.resources.get_or_insert_default();
+    }
+    let (old, new) = (
+        current.get_or_insert_default(),
+        wanted.cloned().unwrap_or_default(),
+    );
     // Zero is equivalent to an unset amount.
     let is_some = |amount: Option<&Quantity>| {
         amount.is_some_and(|amount| !quantity::from_proto(amount).is_ok_and(|amount| amount.is_zero()))

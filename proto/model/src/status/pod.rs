@@ -34,7 +34,7 @@ pub(crate) fn add_condition_generations(status: &mut PodStatus) {
     }
 }
 
-/// Adds `resources` and `allocatedResources` to the container statuses of a pod, as Kubernetes clients expect them.
+/// Adds `resources` and `allocatedResources` to the status of a pod and its containers, as Kubernetes clients expect them.
 ///
 /// An agent reports them only for a resized pod, because they would enlarge every stored status. Any other pod has the resources of its
 /// spec once its node has observed that spec.
@@ -42,15 +42,28 @@ pub fn add_container_resources(pod: &mut Pod) {
     let (Some(meta), Some(spec), Some(status)) = (&pod.metadata, &pod.spec, &mut pod.status) else {
         return;
     };
-    if status.observed_generation < meta.generation {
-        return;
+    let is_observed = status.observed_generation >= meta.generation;
+    if let Some(resources) = spec
+        .resources
+        .as_ref()
+        .filter(|_| is_observed && status.resources.is_none())
+    {
+        status.allocated_resources.clone_from(&resources.requests);
+        status.resources = Some(resources.clone());
     }
     let init = status
         .init_container_statuses
         .iter_mut()
         .zip(&spec.init_containers);
     for (status, container) in init.chain(status.container_statuses.iter_mut().zip(&spec.containers)) {
-        if status.resources.is_none() && status.name == container.name {
+        if let Some(reported) = status.resources.as_mut().filter(|_| spec.resources.is_some()) {
+            // The node also reports the amounts that the container inherits from the pod (`pod_resources::resolve_for_node`).
+            let own = container.resources.clone().unwrap_or_default();
+            reported.limits.retain(|name, _| own.limits.contains_key(name));
+            for requests in [&mut reported.requests, &mut status.allocated_resources] {
+                requests.retain(|name, _| own.requests.contains_key(name));
+            }
+        } else if is_observed && status.resources.is_none() && status.name == container.name {
             let resources = container.resources.clone().unwrap_or_default();
             status.allocated_resources.clone_from(&resources.requests);
             status.resources = Some(resources);
@@ -121,6 +134,8 @@ pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
         }
         new.clone_from(old);
     }
+    new.resources.clone_from(&old.resources);
+    new.allocated_resources.clone_from(&old.allocated_resources);
     if new.start_time.map(|time| time.seconds) == old.start_time.map(|time| time.seconds) {
         new.start_time = old.start_time;
     }

@@ -169,6 +169,10 @@ fn resize_changes_cpu_and_memory_but_removes_nothing() {
     );
     let sidecar = |cpu| first(", restartPolicy: Always", cpu);
     assert_eq!(resize::apply_resize(&sidecar(1), &sidecar(2)), Ok(sidecar(2)));
+    let shared = |cpu: u32| spec("", &format!(", resources: {{limits: {{cpu: {cpu}}}}}"));
+    assert!(resize::differs(&shared(1), &shared(2)));
+    assert_eq!(resize::apply_resize(&shared(1), &shared(2)), Ok(shared(2)));
+    assert_eq!(refused(&shared(1), &spec("", "")), ["spec.resources.limits[cpu]"]);
 }
 
 #[test]
