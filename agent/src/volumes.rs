@@ -12,6 +12,7 @@
 //!
 //! Only jobs keep files open. Mounts belong to the pods, and an image stays mounted until no pod or job uses it.
 
+pub(crate) mod device;
 mod fence;
 mod image;
 mod inherited;
@@ -45,7 +46,7 @@ use crate::ledger::{Ledger, LedgerError, VolumeState};
 use crate::settings::{LAST_POD_FILE, Settings};
 
 use self::jobs::Jobs;
-pub(crate) use self::jobs::{Job, spawn_job};
+pub(crate) use self::jobs::{Job, VolumeReader, spawn_job};
 use self::metadata::VolumeMetadata;
 use self::quota::QuotaSupport;
 pub(crate) use self::request::StorageRequest;
@@ -255,8 +256,7 @@ impl VolumeStore {
         }
         if !volume.path.is_empty() {
             let path = PathBuf::from(&volume.path);
-            return path
-                .is_dir()
+            return (path.is_dir() || device::is_block_device(&path))
                 .then_some(())
                 .ok_or(VolumeError::NoDirectory { path });
         }

@@ -5,6 +5,7 @@ pub(super) mod driver;
 mod fs_group;
 mod host_path;
 pub(super) mod idmap;
+pub(super) mod image;
 mod memory;
 pub(super) mod projected;
 mod propagation;
@@ -53,6 +54,10 @@ pub(super) enum VolumeError {
         volume: String,
         source: std::io::Error,
     },
+    #[error("{} is not mounted for the pod", .device.display())]
+    DeviceNotMounted { device: PathBuf },
+    #[error("{} is not a block device: correct the PersistentVolume's path or volumeMode", .path.display())]
+    NoDevice { path: PathBuf },
     #[error("pvc/{claim} has no volume any more")]
     NoVolume { claim: String },
     #[error("failed to apply the pod's fsGroup to pvc/{claim}")]
@@ -88,6 +93,8 @@ pub(super) enum VolumeError {
     Pages(InvalidValue),
     #[error(transparent)]
     Resources(#[from] super::oci::resources::ResourceError),
+    #[error(transparent)]
+    Overlay(Box<runtime::container::StartError>),
     #[error("invalid sizeLimit")]
     SizeLimit(#[source] model::quantity::QuantityError),
 }
@@ -100,6 +107,7 @@ pub(super) enum VolumeType<'a> {
     Config,
     /// A projected or downwardAPI volume.
     Projected,
+    Image,
     Persistent(Box<dyn VolumeDriver + 'a>),
 }
 
@@ -113,11 +121,13 @@ impl<'a> VolumeType<'a> {
             None => Self::EmptyDir(EmptyDirVolumeSource::default()),
             Some(Source::ConfigMap(_) | Source::Secret(_)) => Self::Config,
             Some(Source::DownwardApi(_) | Source::Projected(_)) => Self::Projected,
+            Some(Source::Image(_)) => Self::Image,
             Some(Source::Nfs(export)) => Self::Persistent(Box::new(NfsVolume { name, export })),
             Some(Source::Csi(inline)) => csi(CsiSource::Inline(inline)),
             Some(Source::PersistentVolumeClaim(source)) => match &source.csi {
                 Some(bound) => csi(CsiSource::Claim(source, bound)),
                 None => Self::Persistent(Box::new(LocalVolume {
+                    name,
                     claim: &source.claim_name,
                     bound: source.volume.as_ref(),
                     read_only: source.read_only,
@@ -125,6 +135,7 @@ impl<'a> VolumeType<'a> {
             },
             // A controller normally replaces an ephemeral volume with its claim.
             Some(Source::Ephemeral(_)) => Self::Persistent(Box::new(LocalVolume {
+                name,
                 claim: name,
                 bound: None,
                 read_only: false,
@@ -152,6 +163,8 @@ enum FileOwnership {
     Pod,
     /// The files belong to the pod that currently uses the claim, with its in-container ids.
     Claim,
+    /// The files come from an image. They are read-only, and their mount already maps them to the pod's ids.
+    Image,
 }
 
 impl FileOwnership {
@@ -161,6 +174,7 @@ impl FileOwnership {
             VolumeType::Persistent(_) | VolumeType::HostPath(_) => FileOwnership::Node,
             VolumeType::Config | VolumeType::Projected => FileOwnership::Manifest,
             VolumeType::EmptyDir(_) => FileOwnership::Pod,
+            VolumeType::Image => FileOwnership::Image,
         }
     }
 }
@@ -252,7 +266,7 @@ impl<'a> PodVolumes<'a> {
             let result = match FileOwnership::for_volume(volume) {
                 FileOwnership::Manifest => self.prepare_one(volume, account),
                 FileOwnership::Pod => self.grow_memory_volume(volume),
-                FileOwnership::Node | FileOwnership::Claim => Ok(()),
+                FileOwnership::Node | FileOwnership::Claim | FileOwnership::Image => Ok(()),
             };
             Some(PrepareError::new(&volume.name, result.err()?))
         });
@@ -289,6 +303,7 @@ impl<'a> PodVolumes<'a> {
     fn prepare_source(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
         match VolumeType::new(volume) {
             VolumeType::HostPath(host) => host_path::prepare(&self.paths.kubelet, host),
+            VolumeType::Image => Ok(()), // mounted before the first container that uses it
             VolumeType::Config => self.prepare_files(volume, account),
             VolumeType::Projected => self.prepare_projected(volume, account),
             VolumeType::Persistent(driver) => self.prepare_claim(&*driver),
@@ -425,6 +440,11 @@ impl<'a> PodVolumes<'a> {
                 read_only |= provided.read_only;
                 options.extend(["nodev", "nosuid"]);
             }
+            VolumeType::Image => {
+                source = image::ImageVolume::new(self.paths, &volume.name).root();
+                read_only = true;
+                options.extend(["nodev", "nosuid"]);
+            }
             VolumeType::EmptyDir(_) | VolumeType::Config | VolumeType::Projected => options.push("nodev"),
         }
         options.insert(1, propagation::mount_option(&mount.mount_propagation, &source)?);
@@ -454,6 +474,7 @@ impl<'a> PodVolumes<'a> {
             FileOwnership::Node => sub_path::open(root, path, true, None),
             FileOwnership::Claim => sub_path::open(root, path, true, Some(&self.owner_of_claims()?)),
             FileOwnership::Pod => sub_path::open(root, path, true, Some(self.owner)),
+            FileOwnership::Image => sub_path::open(root, path, false, None),
             FileOwnership::Manifest => match sub_path::open(root, path, false, None) {
                 // The kubelet mounts a missing key as an empty directory (kubelet_pods.go, makeMounts). That directory is outside the
                 // volume here, so it does not hide a key that is added later.
@@ -480,7 +501,7 @@ impl<'a> PodVolumes<'a> {
             let mut volumes = self.spec.volumes.iter();
             let volume = volumes.find(|volume| volume.name == mount.name);
             volume.is_some_and(|volume| match FileOwnership::for_volume(volume) {
-                FileOwnership::Node => false,
+                FileOwnership::Node | FileOwnership::Image => false,
                 FileOwnership::Manifest => true,
                 FileOwnership::Pod | FileOwnership::Claim => mount.read_only,
             })

@@ -94,17 +94,7 @@ fn format(path: &Path, content: &Path) -> io::Result<()> {
     let mut command = Command::new("mkfs.ext4");
     command.args(["-q", "-F", "-m", "0", "-b", &BLOCK_BYTES.to_string()]);
     command.args(["-E", "nodiscard,lazy_itable_init=1,lazy_journal_init=1"]);
-    let output = command.arg("-d").arg(content).arg(path).output();
-    let output =
-        output.map_err(|error| io::Error::other(format!("mkfs.ext4 of the package e2fsprogs: {error}")))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
-            "mkfs.ext4 exited with {}: {}",
-            output.status,
-            String::from_utf8_lossy(&output.stderr).trim()
-        ))),
-    }
+    super::device::run_mkfs(command.arg("-d").arg(content).arg(path))
 }
 
 /// Mounts the image unless it is mounted.
@@ -145,7 +135,7 @@ fn find_loop_device(path: &Path) -> io::Result<Option<(PathBuf, File)>> {
     Ok(has_it(&name).then_some((device, open))) // it may have been detached meanwhile
 }
 
-fn attach_loop_device(path: &Path) -> io::Result<(PathBuf, File)> {
+pub(super) fn attach_loop_device(path: &Path) -> io::Result<(PathBuf, File)> {
     let open = |path: &Path| File::options().read(true).write(true).open(path);
     let file = open(path)?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)

@@ -1,5 +1,6 @@
 //! Tests the creation, reporting and removal of volumes.
 
+mod block_device;
 mod size_limit;
 mod staging;
 

@@ -6,7 +6,7 @@
 //! There is no call for teardown. A driver mounts below the pod's directory, where `files::remove_all` unmounts everything before it
 //! deletes a file. That also works for a pod whose spec is lost.
 //!
-//! CSI volumes use only `mount_source`. `lifecycle::csi` publishes and releases them.
+//! CSI volumes use only `mount_source` and `raw_device`. `lifecycle::csi` publishes and releases them.
 
 pub(in crate::pod) mod csi;
 pub(super) mod local;
@@ -42,6 +42,11 @@ pub(in crate::pod) trait VolumeDriver: Send + Sync {
     /// Returns the source of the containers' bind mounts. Fails if they must be idmapped and cannot be.
     fn mount_source(&self, paths: &Paths, is_idmapped: bool) -> Result<MountSource, VolumeError>;
 
+    /// Returns the device of a raw block volume.
+    fn raw_device(&self, _paths: &Paths) -> Option<MountSource> {
+        None
+    }
+
     /// Returns the name of the volume's claim if the agent applies the pod's `fsGroup` and SELinux label to its files.
     fn managed_claim(&self) -> Option<&str> {
         None
@@ -61,7 +66,7 @@ pub(in crate::pod) enum Readiness {
     Unrecorded,
 }
 
-/// The directory that containers mount.
+/// The directory that containers mount, or the device that they open.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::pod) struct MountSource {
     pub(super) path: PathBuf,

@@ -13,7 +13,7 @@ use testkit::skip;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
 const MIB: i64 = 1 << 20;
-const IMAGES_NEED: &str = "needs root, loop devices and mkfs.ext4";
+pub(super) const IMAGES_NEED: &str = "needs root, loop devices and mkfs.ext4";
 const BTRFS_NEEDS: &str = "needs root, btrfs and its programs";
 
 fn sh(script: &str) -> Option<String> {
@@ -25,7 +25,7 @@ fn sh(script: &str) -> Option<String> {
 }
 
 /// Moves this thread into a private mount namespace, so that its mounts disappear even if the test fails.
-fn enter_mount_namespace() -> bool {
+pub(super) fn enter_mount_namespace() -> bool {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_ok()
         && sh("mount --make-rprivate /; test -e /dev/loop-control").is_some()
 }

@@ -157,10 +157,10 @@ fn validate_csi_fields(errors: &mut Errors, spec: &PersistentVolumeSpec) {
 }
 
 fn reject_csi_fields(errors: &mut Errors, spec: &PersistentVolumeSpec) {
-    if spec.volume_mode == BLOCK {
+    if spec.volume_mode == BLOCK && !matches!(spec.source, Some(Source::Local(_))) {
         errors.add(
             "spec.volumeMode",
-            "Block is not supported without a csi source: write Filesystem",
+            "Block is not supported without a csi or local source: write Filesystem",
         );
     }
     if spec.volume_attributes_class_name.is_some() {

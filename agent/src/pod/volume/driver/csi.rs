@@ -177,6 +177,13 @@ impl<'a> CsiVolume<'a> {
 }
 
 impl VolumeDriver for CsiVolume<'_> {
+    fn raw_device(&self, paths: &Paths) -> Option<MountSource> {
+        (self.kind() == VolumeKind::Block).then(|| MountSource {
+            path: self.path(paths),
+            read_only: self.is_read_only(),
+        })
+    }
+
     fn mount_source(&self, paths: &Paths, is_idmapped: bool) -> Result<MountSource, VolumeError> {
         if self.kind() == VolumeKind::Block {
             return Err(VolumeError::NotFilesystem {
@@ -200,16 +207,13 @@ impl PodVolumes<'_> {
     pub(in crate::pod) fn devices(&self, container: &Container) -> Result<Vec<DeviceNode>, VolumeError> {
         let mut nodes = Vec::new();
         for device in &container.volume_devices {
-            let mut volumes = self.spec.volumes.iter().filter_map(CsiVolume::new);
-            let volume =
-                volumes.find(|volume| volume.name == device.name && volume.kind() == VolumeKind::Block);
-            let volume = volume.ok_or_else(|| VolumeError::NotBlock {
+            let mut drivers = crate::pod::volume::drivers(self.pod).into_iter();
+            let driver = drivers.find(|(name, _)| *name == device.name);
+            let source = driver.and_then(|(_, driver)| driver.raw_device(self.paths));
+            let MountSource { path, read_only } = source.ok_or_else(|| VolumeError::NotBlock {
                 name: device.name.clone(),
             })?;
-            let (path, access) = (
-                volume.path(self.paths),
-                if volume.is_read_only() { "r" } else { "rw" },
-            );
+            let access = if read_only { "r" } else { "rw" };
             let node = DeviceNode::from_host(&path, device.device_path.as_ref(), access);
             nodes.push(node.map_err(file_error("inspect the device", &path))?);
         }

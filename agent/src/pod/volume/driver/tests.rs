@@ -133,3 +133,27 @@ fn nfs_export_is_below_the_pod_and_is_never_idmapped_owned_or_measured() {
     assert_eq!(driver.managed_claim(), None);
     assert_eq!(driver.measured_directory(&paths), None);
 }
+
+#[tokio::test]
+async fn raw_block_volume_needs_a_device_and_is_never_mounted() {
+    let stub = StubNode::new();
+    let pod = pod_with(Source::PersistentVolumeClaim(PersistentVolumeClaimVolumeSource {
+        volume: Some(BoundVolume {
+            uid: "v1".into(),
+            path: "/".into(),
+            block: true,
+            ..BoundVolume::default()
+        }),
+        ..Default::default()
+    }));
+    assert!(matches!(
+        provide(&stub.node, &pod).await,
+        Err(VolumeError::NoDevice { .. })
+    ));
+    let (paths, driver) = (Paths::new(&stub.node.settings, "u1"), drivers(&pod).remove(0).1);
+    assert!(matches!(
+        driver.mount_source(&paths, true),
+        Err(VolumeError::NotFilesystem { .. })
+    ));
+    assert!(driver.raw_device(&paths).is_some() && driver.managed_claim().is_none());
+}
