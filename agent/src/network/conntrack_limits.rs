@@ -7,7 +7,10 @@ use std::{fs, io};
 /// The same minimum as kube-proxy's `--conntrack-min`. Only existing entries use memory, about 300 bytes each.
 const CONNECTIONS_MIN: u64 = 131_072;
 /// Kernel settings (Documentation/networking/nf_conntrack-sysctl.rst) and their minimums. More buckets keep the hash chains short.
-const SYSCTL_MINIMUMS: [(&str, u64); 2] = [
+const SYSCTL_MINIMUMS: [(&str, u64); 3] = [
+    // As in kube-proxy. With the default of 60 s, a client that has closed its sending side loses a late response from a Service.
+    // This setting comes first, because only this one is writable in every network namespace.
+    ("nf_conntrack_tcp_timeout_close_wait", 3_600),
     ("nf_conntrack_max", CONNECTIONS_MIN),
     ("nf_conntrack_buckets", CONNECTIONS_MIN / 2),
 ];
@@ -22,7 +25,7 @@ pub(super) fn raise_limits() {
             );
         }
         Err(error) => {
-            tracing::warn!(%error, "failed to raise nf_conntrack_max to {CONNECTIONS_MIN}")
+            tracing::warn!(%error, "failed to raise the conntrack limits")
         }
     }
 }
@@ -49,13 +52,14 @@ mod tests {
     #[test]
     fn low_limits_are_raised_and_high_limits_kept() {
         let settings = tempfile::tempdir().unwrap();
-        let [max, buckets] = SYSCTL_MINIMUMS.map(|(name, _)| settings.path().join(name));
+        let [timeout, max, buckets] = SYSCTL_MINIMUMS.map(|(name, _)| settings.path().join(name));
+        fs::write(&timeout, "60\n").unwrap();
         fs::write(&max, "1000000\n").unwrap();
         fs::write(&buckets, "8192\n").unwrap();
         raise_sysctls(settings.path()).unwrap();
         assert_eq!(
-            [max, buckets].map(|path| fs::read_to_string(path).unwrap()),
-            ["1000000\n", "65536"]
+            [timeout, max, buckets].map(|path| fs::read_to_string(path).unwrap()),
+            ["3600", "1000000\n", "65536"]
         );
     }
 }
