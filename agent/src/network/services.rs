@@ -17,6 +17,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use ipnet::Ipv4Net;
+use model::kinds::service::routing::zones_are_balanced;
 use rpc::v1::{Endpoint, ServiceView};
 
 use super::frontend::{ANY_ADDRESS, Flow, Frontend};
@@ -121,7 +122,10 @@ impl ServicePlanner {
             return;
         }
         self.zones.clone_from(zones);
-        let zone_aware = self.views.values().filter(|view| view.prefers_zone);
+        let zone_aware = self
+            .views
+            .values()
+            .filter(|view| view.prefers_zone || view.prefers_balanced_zone);
         let fronts = zone_aware.flat_map(|view| service_frontends(view, self.address));
         self.dirty.extend(fronts.map(|(frontend, _)| frontend));
     }
@@ -383,7 +387,7 @@ impl Endpoints {
     }
 }
 
-/// Returns the endpoints for this node's clients, according to `trafficDistribution`.
+/// Returns the endpoints for this node's clients, according to `trafficDistribution` or the topology mode.
 fn preferred_endpoints<'a>(
     view: &'a ServiceView,
     table: &ServicePlanner,
@@ -396,7 +400,14 @@ fn preferred_endpoints<'a>(
         Some(near.collect::<Vec<_>>()).filter(|near| !near.is_empty())
     };
     let own = || some(&|node| node == table.node);
-    let zone = table.zone(&table.node).filter(|_| view.prefers_zone);
+    let zones = all
+        .iter()
+        .map(|endpoint| table.zone(&endpoint.node).map_or("", String::as_str));
+    let is_balanced =
+        view.prefers_balanced_zone && zones_are_balanced(table.zones.values().map(String::as_str), zones);
+    let zone = table
+        .zone(&table.node)
+        .filter(|_| view.prefers_zone || is_balanced);
     let beside = || zone.and_then(|zone| some(&|node| table.zone(node) == Some(zone)));
     let near = view.prefers_node.then(own).flatten();
     near.or_else(beside).unwrap_or(all)
@@ -472,7 +483,7 @@ fn service_frontends(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item =
         .chain(outside)
         .filter(|(address, _)| *address != ANY_ADDRESS);
     let addresses: Vec<(Ipv4Addr, AddressKind)> = addresses.collect();
-    let ports = view.ports.iter().enumerate();
+    let ports = view.ports.iter().enumerate().filter(|_| !view.other_proxy);
     ports.flat_map(move |(index, port)| {
         let frontend = |address, number: u32| {
             Some(Frontend {

@@ -14,6 +14,8 @@ use model::kinds::ingress::pattern::has_patterns;
 use model::kinds::pod_disruption_budget::has_no_bounds;
 use model::kinds::resource_quota::{QuotaResource, counted_crds, usage_lines};
 use model::kinds::service::has_system_class;
+use model::kinds::service::routing::{has_auto_topology, has_other_proxy};
+use model::pod_spec::restart;
 use model::{Kind, crd};
 use proto::Feature;
 use proto::Message;
@@ -47,6 +49,7 @@ pub fn for_encoded_command(command: &Command, bytes: &[u8]) -> u32 {
 /// so it may differ between versions.
 pub fn for_object(object: &Object) -> u32 {
     let features = table::member_features(object).chain(content_feature(object));
+    let features = features.chain(model::client_view::pod_spec(object).and_then(restart::required_feature));
     level::required(object, "bulkhead.v1.Object").max(highest_level(features))
 }
 
@@ -58,6 +61,7 @@ fn content_feature(object: &Object) -> Option<Feature> {
             Feature::InactiveKinds
         }
         Any::Secret(secret) if secret.r#type == model::kinds::secret::TOKEN_TYPE => Feature::SignedTokens,
+        Any::Service(it) if has_other_proxy(it) || has_auto_topology(it) => Feature::ServiceRouting,
         Any::Service(it) if it.spec.as_ref().is_some_and(has_system_class) => Feature::AddressPools,
         Any::Service(it) if it.metadata.as_ref().is_some_and(names_api_service) => Feature::ApiAccessObjects,
         Any::Ingress(ingress) if has_patterns(ingress) => Feature::IngressPathPatterns,
@@ -103,7 +107,8 @@ pub(crate) fn for_pod(spec: &PodSpec) -> u32 {
         "affinity",
         "topologySpreadConstraints",
     ];
-    level::required_ignoring(spec, "bulkhead.v1.PodSpec", &SCHEDULER_FIELDS).max(SCHEMA_LEVEL_MIN)
+    level::required_ignoring(spec, "bulkhead.v1.PodSpec", &SCHEDULER_FIELDS)
+        .max(highest_level(restart::required_feature(spec).into_iter()))
 }
 
 /// Returns the level that all agents need for an object. An older agent would admit denied traffic, misroute requests, or mount an empty
@@ -113,6 +118,7 @@ pub(crate) fn required_agent_level(object: &Object) -> Option<u32> {
         Some(Any::NetworkPolicy(_)) => Some(Feature::NetworkPolicies.level()),
         Some(Any::Ingress(ingress)) => has_patterns(ingress).then_some(Feature::IngressPathPatterns.level()),
         Some(Any::PersistentVolume(volume)) => is_nfs(volume).then_some(Feature::NfsVolumes.level()),
+        Some(Any::Service(service)) if has_other_proxy(service) => Some(Feature::ServiceRouting.level()),
         Some(Any::Service(service)) => {
             let spec = service.spec.as_ref()?;
             (!spec.load_balancer_source_ranges.is_empty()).then_some(Feature::SourceRanges.level())
@@ -157,8 +163,8 @@ impl State {
         let levels = pods.map(|(_, pod)| pod.template.level);
         let policies = self.entries(Kind::NetworkPolicy, None, None).next();
         let levels = levels.chain(policies.map(|_| Feature::NetworkPolicies.level()));
-        let mut services = self.entries(Kind::Service, None, None);
-        let guarded = services.find_map(|(_, record)| match record {
+        let services = self.entries(Kind::Service, None, None);
+        let guarded = services.filter_map(|(_, record)| match record {
             Record::Whole(object) => required_agent_level(object),
             Record::Pod(_) => None,
         });

@@ -44,10 +44,9 @@ impl HealthChecks {
     }
 
     pub(super) fn update(&mut self, views: &Views) {
-        if !self
-            .services
-            .update(views, &|view| view.health_check_node_port != 0)
-        {
+        if !self.services.update(views, &|view| {
+            view.health_check_node_port != 0 && !view.other_proxy
+        }) {
             return;
         }
         let mut old = std::mem::take(&mut self.servers);

@@ -354,3 +354,39 @@ fn external_ip_does_not_displace_a_cluster_ip() {
         .unwrap();
     assert_eq!(served.all, ["10.244.2.2:8080".parse().unwrap()].into());
 }
+
+#[test]
+fn auto_topology_stays_in_the_zone_only_while_the_zones_are_balanced() {
+    let view = ServiceView {
+        prefers_balanced_zone: true,
+        ..service(
+            "10.96.0.1",
+            [endpoint("10.244.1.2", NODE), endpoint("10.244.2.2", "n2")],
+        )
+    };
+    let mut table = table();
+    table.set_services(&views([("a", view)]));
+    table.take_changes();
+    let zones = [(NODE, "a"), ("n2", "b"), ("n3", "a")];
+    let zones = zones.map(|(node, zone)| (format!("Zone/{node}"), zone.to_owned()));
+    for (nodes, expected) in [(2, 1), (3, 2)] {
+        table.set_zones(&Arc::new(zones[..nodes].iter().cloned().collect()));
+        assert_eq!(table.take_changes().len(), 1);
+        let endpoints = table.endpoints(frontend_at("10.96.0.1", Protocol::Tcp, 80));
+        assert_eq!(endpoints.unwrap().all.len(), expected);
+    }
+}
+
+#[test]
+fn service_of_another_proxy_has_no_elements() {
+    let mut table = table();
+    for other_proxy in [false, true, false] {
+        let view = ServiceView {
+            other_proxy,
+            ..service("10.96.0.1", [endpoint("10.244.1.2", NODE)])
+        };
+        table.set_services(&views([("a", view)]));
+        table.take_changes();
+        assert_eq!(table.kernel.is_empty(), other_proxy);
+    }
+}

@@ -17,7 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
 use model::kinds::endpoint_slice;
-use model::kinds::service::{CLIENT_IP, HEADLESS, LOCAL, SAME_NODE, pod_port, uses_built_in_balancer};
+use model::kinds::service::{
+    CLIENT_IP, HEADLESS, LOCAL, SAME_NODE, pod_port, routing, uses_built_in_balancer,
+};
 use model::{Kind, object};
 use proto::node::v1::{Endpoint, ServiceView, ServiceViewPort};
 use proto::v1::{Pod, PodSpec, Service, ServicePort, ServiceSpec};
@@ -178,6 +180,10 @@ impl EndpointTracker {
         let mut view = service_view(key, spec, pods, &state.manual_endpoints(key));
         view.open_despite_policies = is_open;
         view.at_nodes = holds_balancer_ports(service);
+        view.other_proxy = routing::has_other_proxy(service);
+        if routing::has_auto_topology(service) {
+            (view.prefers_balanced_zone, view.prefers_zone, view.prefers_node) = (true, false, false);
+        }
         pool_address::add_to_view(&mut view, service, &self.controllers);
         Some(view)
     }

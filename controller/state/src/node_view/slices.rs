@@ -2,9 +2,11 @@
 //! that users wrote are returned beside them.
 
 mod earlier;
+mod hints;
 mod listing;
 
 pub use listing::PodCache;
+pub(super) use listing::merge_sorted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
@@ -146,19 +148,21 @@ impl SliceGenerator<'_> {
         pods: &BTreeSet<ObjectKey>,
         earlier: &[&(ObjectKey, Record)],
     ) -> Vec<Object> {
-        let Some(Service {
-            metadata: Some(meta),
-            spec: Some(spec),
-            status,
-            ..
-        }) = service
+        let Some(
+            service @ Service {
+                metadata: Some(meta),
+                spec: Some(spec),
+                status,
+                ..
+            },
+        ) = service
         else {
             return Vec::new();
         };
         if spec.r#type == EXTERNAL_NAME {
             return Vec::new();
         }
-        let (by, groups) = match (
+        let (by, mut groups) = match (
             crate::kinds::api_access::is_api_service(key),
             spec.selector.is_empty(),
         ) {
@@ -180,6 +184,7 @@ impl SliceGenerator<'_> {
             let deletions = status.as_ref().map_or(0, |status| status.endpoints_deletions);
             (vec![build_endpoints(key, meta, groups)], deletions)
         } else {
+            hints::add(self.state, service, spec, &mut groups);
             let parts = groups.into_iter().flat_map(split_group).enumerate();
             let slices = parts.map(|(index, group)| build_slice(key, meta.clone(), spec, by, index, group));
             let deletions = status
@@ -297,6 +302,7 @@ impl SliceGenerator<'_> {
             }),
             node_name: pod.node.as_str().to_owned(),
             zone: node.and_then(zone).cloned().unwrap_or_default(),
+            hints: None,
         })
     }
 }

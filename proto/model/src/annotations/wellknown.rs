@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 
+use crate::kinds::service::routing;
 use crate::kinds::{endpoint_slice, persistent_volume_claim, storage_class};
 use crate::pod_spec::taint;
 use crate::{Kind, pod_security, schema};
@@ -303,15 +304,7 @@ pub const TABLE: &[WellKnownKey] = &[
     row(Taint, NODE, "node.cloudprovider.kubernetes.io/*", Informational),
     row(Taint, NODE, "node-role.kubernetes.io/*", Informational),
     // Services.
-    row(
-        Label,
-        SERVICE,
-        "service.kubernetes.io/service-proxy-name",
-        Unsupported(
-            &[],
-            "not supported yet: each node serves the Service itself, and no other program does; remove it",
-        ),
-    ),
+    row(Label, SERVICE, routing::PROXY_NAME, HONORED),
     row(Label, SERVICE, "service.kubernetes.io/*", Informational),
     row(
         Annotation,
@@ -322,18 +315,8 @@ pub const TABLE: &[WellKnownKey] = &[
             "not supported: write spec.loadBalancerSourceRanges, which replaced it",
         ),
     ),
-    row(
-        Annotation,
-        SERVICE,
-        "service.kubernetes.io/topology-mode",
-        Honored(validate_topology_mode),
-    ),
-    row(
-        Annotation,
-        SERVICE,
-        "service.kubernetes.io/topology-aware-hints",
-        Honored(validate_topology_mode),
-    ),
+    row(Annotation, SERVICE, routing::TOPOLOGY_MODE, HONORED),
+    row(Annotation, SERVICE, routing::TOPOLOGY_HINTS, HONORED),
     row(
         Annotation,
         SERVICE,
@@ -537,16 +520,6 @@ fn validate_cost(text: &str) -> Result<(), String> {
             i32::MAX,
             crate::text::excerpt(text)
         )),
-    }
-}
-
-/// Rejects `Auto`, the only topology mode that restricts a Service to pods of some zones (staging/src/k8s.io/endpointslice, hintsEnabled).
-fn validate_topology_mode(text: &str) -> Result<(), String> {
-    match text {
-        "Auto" | "auto" => {
-            Err("not supported: write spec.trafficDistribution: PreferSameZone, which replaced it".to_owned())
-        }
-        _ => Ok(()),
     }
 }
 

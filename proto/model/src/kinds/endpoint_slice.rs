@@ -155,6 +155,12 @@ fn validate_endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint, addre
         }
     }
     validate_hostname(errors, path, &endpoint.hostname);
+    if endpoint.hints.is_some() {
+        errors.add(
+            format!("{path}.hints"),
+            "not supported yet: set the Service's spec.trafficDistribution and the endpoint's nodeName",
+        );
+    }
 }
 
 /// Kubernetes, apimachinery/pkg/util/validation, `IsFullyQualifiedDomainName`.

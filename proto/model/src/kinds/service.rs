@@ -3,6 +3,8 @@
 //! Steps that need cluster state are elsewhere. The controller's admission allocates cluster IPs and node ports, and `state`
 //! validates them and checks for conflicts when it applies the command.
 
+pub mod routing;
+
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;

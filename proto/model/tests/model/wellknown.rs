@@ -120,36 +120,19 @@ fn unsupported_kind_rows_name_no_supported_kind() {
 }
 
 #[test]
-fn unsupported_service_routing_keys_are_rejected() {
-    const SERVICE: AppliesTo = AppliesTo::Kind(Kind::Service);
-    for (place, key, value, message) in [
-        (
-            KeyLocation::Annotation,
-            "service.beta.kubernetes.io/load-balancer-source-ranges",
-            "10.0.0.0/8",
-            "not supported: write spec.loadBalancerSourceRanges",
-        ),
-        (
-            KeyLocation::Annotation,
-            "service.kubernetes.io/topology-mode",
-            "Auto",
-            "not supported: write spec.trafficDistribution",
-        ),
-        (
-            KeyLocation::Label,
-            "service.kubernetes.io/service-proxy-name",
-            "other",
-            "not supported yet: each node serves the Service itself",
-        ),
-    ] {
-        let field = if place == KeyLocation::Label {
-            "labels"
-        } else {
-            "annotations"
-        };
-        let text = annotated(place, SERVICE, key, value);
-        assert_single_error(&text, &format!("metadata.{field}[{key}]"), message);
-    }
+fn source_ranges_annotation_is_rejected() {
+    let key = "service.beta.kubernetes.io/load-balancer-source-ranges";
+    let text = annotated(
+        KeyLocation::Annotation,
+        AppliesTo::Kind(Kind::Service),
+        key,
+        "10.0.0.0/8",
+    );
+    assert_single_error(
+        &text,
+        &format!("metadata.annotations[{key}]"),
+        "not supported: write spec.loadBalancerSourceRanges",
+    );
 }
 
 #[test]

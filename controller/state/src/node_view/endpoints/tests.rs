@@ -1,6 +1,7 @@
 //! Tests which pods become endpoints, and that incremental updates match a full recomputation.
 
 mod incremental;
+mod routing;
 
 use std::collections::BTreeMap;
 
