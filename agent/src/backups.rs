@@ -4,6 +4,7 @@
 
 mod pause;
 mod process;
+mod published;
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
@@ -16,18 +17,21 @@ use proto::v1::BoundVolume;
 use rpc::backup_limits::{JobLimit, server};
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
-use rpc::v1::{BackupJob, BackupJobProgress, BackupJobResult, CreateSnapshot, RestoreSnapshot, StagedVolume};
+use rpc::v1::{
+    BackupJob, BackupJobProgress, BackupJobResult, CreateSnapshot, PublishedVolume, RestoreSnapshot,
+    StagedVolume,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use self::pause::Pause;
 pub(crate) use self::pause::thaw_abandoned_pods;
+use self::pause::{Pause, PausedVolume};
 use self::process::Worker;
 use crate::pod::NodeContext;
 use crate::pod_manager::PodManager;
-use crate::volumes::{Resume, Staging, VolumeError, spawn_job};
+use crate::volumes::{Resume, Staging, VolumeError, VolumeReader, spawn_job};
 
 /// Concurrent jobs that read or write data, each with about 100 MiB of memory. Further jobs wait.
 static DATA_JOBS: JobLimit = JobLimit::idle();
@@ -56,6 +60,11 @@ impl JobRunner<'_> {
     /// Runs the job. Do not drop the future: cancel the job and await it, because it must thaw pods and release the volume.
     pub(crate) async fn run(&self) -> Result<BackupJobResult, Status> {
         if let Some(Action::RequireEmpty(volume)) = &self.job.action {
+            if let Some(volume) = &self.job.published {
+                let reader = published::open(self.node, volume).await?;
+                return spawn_job(move || require_no_files(&reader).map(|()| BackupJobResult::default()))
+                    .await;
+            }
             let (node, volume) = (self.node.clone(), volume.clone());
             return spawn_job(move || require_empty(&node, &volume).map(|()| BackupJobResult::default()))
                 .await;
@@ -72,7 +81,10 @@ impl JobRunner<'_> {
             .send_modify(|progress| "Opening".clone_into(&mut progress.step));
         match &self.job.action {
             Some(Action::Create(request)) => self.create(request).await,
-            Some(Action::Restore(request)) => self.restore(request).await,
+            Some(Action::Restore(request)) => match &self.job.published {
+                Some(volume) => self.restore_published(volume).await,
+                None => self.restore(request).await,
+            },
             _ => {
                 self.run_worker(Start::default(), Role::None, &CancellationToken::new())
                     .await
@@ -81,10 +93,22 @@ impl JobRunner<'_> {
     }
 
     async fn create(&self, request: &CreateSnapshot) -> Result<BackupJobResult, Status> {
-        let (node, volume) = (self.node.clone(), request.volume.clone().unwrap_or_default());
-        let mut pause = Pause::new(self.node, self.pods, volume.uid.clone(), request.freeze);
+        let (volume, reader) = match &self.job.published {
+            Some(volume) => (
+                PausedVolume::Csi(volume.name.clone()),
+                published::open(self.node, volume).await?,
+            ),
+            None => {
+                let (node, volume) = (self.node.clone(), request.volume.clone().unwrap_or_default());
+                let paused = PausedVolume::Local(volume.uid.clone());
+                (
+                    paused,
+                    spawn_job(move || Ok(node.volumes.open_for_reading(&node.ledger, &volume)?)).await?,
+                )
+            }
+        };
+        let mut pause = Pause::new(self.node, self.pods, volume, request.freeze);
         let (reader, scratch) = spawn_job(move || {
-            let reader = node.volumes.open_for_reading(&node.ledger, &volume)?;
             let scratch = reader.scratch()?;
             Ok((reader, scratch))
         })
@@ -139,6 +163,32 @@ impl JobRunner<'_> {
         .await
     }
 
+    /// Fills a new CSI volume. After a failure, the controller deletes the volume.
+    async fn restore_published(&self, volume: &PublishedVolume) -> Result<BackupJobResult, Status> {
+        let volume = published::open(self.node, volume).await?;
+        let volume = spawn_job(move || match require_no_files(&volume) {
+            Err(status) if status.code() == Code::AlreadyExists => Err(Status::failed_precondition(
+                "the new volume already has files, so nothing was restored: use a StorageClass that gives each claim its own storage",
+            )),
+            checked => checked.map(|()| volume),
+        })
+        .await?;
+        let start = Start {
+            volume: descriptor_path(volume.root()),
+            ..Start::default()
+        };
+        let result = self
+            .run_worker(start, Role::None, &volume.job().cancellation())
+            .await;
+        spawn_job(move || {
+            let result = result?;
+            rustix::fs::syncfs(volume.root())
+                .map_err(|error| Status::unavailable(format!("failed to sync the new volume: {error}")))?;
+            Ok(result)
+        })
+        .await
+    }
+
     /// Returns after the worker has exited. `revocation` is cancelled when the volume is no longer available to the job.
     async fn run_worker(
         &self,
@@ -150,7 +200,7 @@ impl JobRunner<'_> {
         let result = tokio::select! {
             result = self.converse(&mut worker, &start, role) => result,
             () = self.cancellation.cancelled() => Err(cancelled()),
-            () = revocation.cancelled() => Err(Status::unavailable("the volume is being deleted, or a newer job has taken it over")),
+            () = revocation.cancelled() => Err(Status::unavailable("the volume is being deleted or unmounted, or a newer job has taken it over")),
         };
         worker.stop().await;
         result
@@ -207,10 +257,13 @@ impl JobRunner<'_> {
 
 /// Fails if a volume has any file. A volume that does not exist has none. Directories do not count, because `subPath` creates them.
 fn require_empty(node: &NodeContext, volume: &BoundVolume) -> Result<(), Status> {
-    let reader = match node.volumes.open_for_reading(&node.ledger, volume) {
-        Err(VolumeError::Missing { .. }) => return Ok(()),
-        reader => reader?,
-    };
+    match node.volumes.open_for_reading(&node.ledger, volume) {
+        Err(VolumeError::Missing { .. }) => Ok(()),
+        reader => require_no_files(&reader?),
+    }
+}
+
+fn require_no_files(reader: &VolumeReader) -> Result<(), Status> {
     let file = Reader::new(reader.root()).and_then(|mut entries| {
         entries
             .find(|entry| !matches!(entry, Ok(entry) if entry.kind == Kind::Directory))

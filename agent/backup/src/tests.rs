@@ -128,6 +128,7 @@ impl Fixture {
             job: Some(BackupJob {
                 repository: Some(self.location.clone()),
                 action: Some(action),
+                published: None,
             }),
             volume: volume.display().to_string(),
             scratch: scratch.path().display().to_string(),

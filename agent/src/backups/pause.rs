@@ -11,6 +11,8 @@ use agent_backup::freezer::CgroupFreezer;
 use agent_backup::protocol::Reply;
 use base::error_chain;
 use model::annotations::backup::{FREEZE_LIMIT_MAX, Hooks};
+use proto::v1::PodSpec;
+use proto::v1::volume::Source;
 use runtime::cgroup::{Cgroup, Layout};
 use tonic::Status;
 
@@ -23,9 +25,30 @@ use crate::volumes::bound_volumes;
 pub(super) struct Pause<'a> {
     node: &'a NodeContext,
     pods: &'a PodManager,
-    volume_uid: String,
+    volume: PausedVolume,
     freezes: bool,
     paused: Vec<PausedPod>,
+}
+
+pub(super) enum PausedVolume {
+    /// The uid of a volume on the node's disk.
+    Local(String),
+    /// The name of a PersistentVolume.
+    Csi(String),
+}
+
+impl PausedVolume {
+    fn is_used_by(&self, spec: &PodSpec) -> bool {
+        match self {
+            Self::Local(uid) => bound_volumes(spec).any(|volume| volume.uid == *uid),
+            Self::Csi(name) => spec.volumes.iter().any(|volume| match &volume.source {
+                Some(Source::PersistentVolumeClaim(claim)) => {
+                    claim.csi.as_ref().is_some_and(|csi| csi.name == *name)
+                }
+                _ => false,
+            }),
+        }
+    }
 }
 
 struct PausedPod {
@@ -42,13 +65,13 @@ impl<'a> Pause<'a> {
     pub(super) fn new(
         node: &'a NodeContext,
         pods: &'a PodManager,
-        volume_uid: String,
+        volume: PausedVolume,
         freezes: bool,
     ) -> Self {
         Self {
             node,
             pods,
-            volume_uid,
+            volume,
             freezes,
             paused: Vec::new(),
         }
@@ -153,7 +176,7 @@ impl<'a> Pause<'a> {
         let user = |uid: String| {
             let handle = self.pods.handle(&uid)?;
             let pod = self.pods.pod(&uid).or_else(|| handle.last_pod())?;
-            let is_user = bound_volumes(pod.spec.as_ref()?).any(|volume| volume.uid == self.volume_uid);
+            let is_user = self.volume.is_used_by(pod.spec.as_ref()?);
             let cgroup = Cgroup::open(&self.node.layout, &self.node.settings.pod_cgroup(&uid)).ok()?;
             (is_user && cgroup.exists()).then_some((uid, handle))
         };

@@ -27,7 +27,7 @@ const SUPERSEDE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The running jobs of a node.
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
-    /// The uid of the volume and the cancellation, by the name of the job's scratch directory.
+    /// The uid of the volume, or of the pod that mounts it, and the cancellation, by the name of the job's scratch directory.
     running: Mutex<BTreeMap<String, (String, CancellationToken)>>,
     ended: Condvar,
 }
@@ -130,6 +130,29 @@ impl VolumeStore {
         })
     }
 
+    /// Registers a job that uses a volume through a pod's mount. The pod's teardown cancels it.
+    pub(crate) fn start_pod_job(
+        self: &Arc<Self>,
+        ledger: &Ledger,
+        pod_uid: &str,
+    ) -> Result<Job, VolumeError> {
+        let _turn = lock_ignoring_poison(&self.operation_lock);
+        check_uid(pod_uid)?;
+        self.require_disk(ledger)?; // for the scratch directory
+        Ok(self.start_job(pod_uid))
+    }
+
+    /// Cancels the jobs that use a pod's mounts. Returns whether any are still running.
+    pub(crate) fn cancel_pod_jobs(&self, pod_uid: &str) -> bool {
+        self.jobs.cancel(pod_uid)
+    }
+
+    /// Waits a limited time for those jobs. Returns whether all have ended.
+    pub(crate) fn wait_for_pod_jobs(&self, pod_uid: &str) -> bool {
+        self.jobs.wait_until_unused(pod_uid);
+        !self.jobs.uses(pod_uid)
+    }
+
     /// Registers a job. The caller holds `operation_lock`.
     pub(super) fn start_job(self: &Arc<Self>, uid: &str) -> Job {
         // The time keeps the name distinct from the leftovers of an earlier agent.
@@ -180,6 +203,10 @@ impl Drop for Job {
 }
 
 impl VolumeReader {
+    pub(crate) fn new(root: File, job: Job) -> Self {
+        Self { root, job }
+    }
+
     /// The directory that pods see.
     pub(crate) fn root(&self) -> BorrowedFd<'_> {
         self.root.as_fd()

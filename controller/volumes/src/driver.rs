@@ -125,7 +125,7 @@ async fn drive(operation: Operation) {
             status.message = message;
             status.retries += failures;
         };
-        if let Err(cause) = operation.update(record).await {
+        if let Err(cause) = operation.commit(backups::cleanup(&operation), record).await {
             tracing::info!(operation = %operation.key, ?cause, "the status was not written");
         }
         sleep(pause).await;
@@ -137,6 +137,8 @@ async fn drive(operation: Operation) {
 }
 
 async fn attempt(operation: &Operation) -> Result<String, Failure> {
+    // A former leader may have left temporary objects.
+    operation.commit(backups::cleanup(operation), |_| {}).await?;
     match operation.object()?.object {
         Some(Any::VolumeBackup(it)) => backups::back_up(operation, &it.spec.unwrap_or_default()).await,
         Some(Any::VolumeRestore(it)) => backups::restore(operation, &it.spec.unwrap_or_default()).await,
@@ -164,7 +166,7 @@ async fn finish(operation: &Operation, result: &Result<String, String>) -> Resul
         status.message.clone_from(message);
         status.completion_time = Some(timestamp(now));
     };
-    operation.update(complete).await?;
+    operation.commit(backups::cleanup(operation), complete).await?;
     let subject = EventSubject {
         key: &operation.key,
         uid: &operation.uid,

@@ -258,6 +258,11 @@ fn importable_claim<'a>(
             "pvc/{name} not found in namespace {namespace}; create it before the import"
         )));
     };
+    if state.bound_volume(claim).and_then(model::csi::source).is_some() {
+        return Err(Status::failed_precondition(format!(
+            "pvc/{name} has a CSI volume; import into a local claim, back that up, and run `ctl volume restore {name} --from CLAIM`"
+        )));
+    }
     if let Some(pod) = state.users_of_claim(claim).first() {
         return Err(Status::failed_precondition(format!(
             "pvc/{name} is in use by pod/{}; scale its workload to zero before the import",

@@ -236,7 +236,7 @@ pub(crate) async fn backups(
             backups.push(volume_operations::backup(&meta.namespace, spec));
         } else if foreign.contains(volume) {
             out.note(format_args!(
-                "warning: the data of pvc/{} in {} is not included, because Bulkhead did not provision its volume",
+                "warning: the data of pvc/{} in {} is not included, because Bulkhead did not provision its volume; `ctl volume backup` and schedules cover CSI volumes",
                 meta.name, meta.namespace
             ));
         }

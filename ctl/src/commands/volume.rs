@@ -34,9 +34,9 @@ enum VolumeCommand {
     Restore(restore::RestoreArgs),
     /// Read all data of a snapshot back and check it, without writing anything
     Verify(restore::VerifyArgs),
-    /// Move a claim's data and its pods to another node
+    /// Move a local claim's data and its pods to another node
     Move(move_claim::MoveArgs),
-    /// Fill a claim from a directory or a tar archive
+    /// Fill a local claim from a directory or a tar archive
     Import(import::ImportArgs),
 }
 

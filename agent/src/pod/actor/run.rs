@@ -34,11 +34,16 @@ impl Actor {
             self.adjust_for_clock_change(now_ms);
             let wanted = self.desired_state(now_ms);
             let mut observed = self.observe(&wanted, now_ms);
-            self.publish_status(&wanted, &observed, now_ms);
+            let is_mounted = self.volumes_ready && self.is_mount_pod();
+            match is_mounted {
+                true => self.report_mounted(),
+                false => self.publish_status(&wanted, &observed, now_ms),
+            }
             // Check the start delay only now, after the status with the pod's address has been published.
             let start_delay = self.start_delay();
             observed.may_start &= start_delay.is_none();
             let wait = match plan::plan(&wanted, &observed, now_ms) {
+                NextAction::Do(Step::AllocateSlot) if is_mounted => None,
                 NextAction::Do(step) => {
                     let then = plan::overlapping_container(&step, &wanted, observed, now_ms);
                     self.run_step(&step, then, &mut steps).await;
@@ -55,6 +60,9 @@ impl Actor {
             self.save_state(&observed).await;
             // Exit even if saving failed on a full disk: the shutdown must not wait.
             if self.desired.borrow().shutdown_since.is_some() && observed.sandbox == Sandbox::Absent {
+                if let Err(failure) = self.stop_volume_jobs().await {
+                    return self.on_step_failure(None, failure);
+                }
                 self.node.csi.release(&self.uid);
                 return;
             }

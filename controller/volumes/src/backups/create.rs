@@ -8,9 +8,11 @@ use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotOrigin, SnapshotQuery};
 use state::kinds::storage;
 use state::{State, format_bytes};
 
+use super::csi_placement::CsiClaim;
 use super::job::Worker;
 use super::lineage::{ancestors, volume_origin};
 use super::location::KnownLocation;
+use super::mounts::{self, MountMode};
 use super::placement::{self, LocalVolume};
 use super::repository::Repository;
 use super::tenants::{cluster_uid, is_administrator, namespace_uid, requester};
@@ -20,6 +22,7 @@ use crate::operation::{Failure, Operation, saturate};
 struct Plan {
     worker: Worker,
     volume: BoundVolume,
+    is_csi: bool,
     freeze: bool,
     retention: Option<BackupRetention>,
     /// `None` if the agent cannot record it.
@@ -33,8 +36,16 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
     let plan_now = || plan(&operation.cluster.state(), operation, spec);
     let queued = plan_now()?;
     let _slot = queued.worker.start(operation).await?;
-    let plan = plan_now()?;
-    let is_first = operation.status()?.snapshot.is_empty() && create_snapshot(operation, spec, &plan).await?;
+    let mut plan = plan_now()?;
+    // The node of a CSI volume may have changed during the wait.
+    operation
+        .update(|status| status.node.clone_from(&plan.worker.node))
+        .await?;
+    let is_first = operation.status()?.snapshot.is_empty()
+        && match plan.is_csi {
+            true => create_csi_snapshot(operation, spec, &mut plan).await?,
+            false => create_snapshot(operation, spec, &plan).await?,
+        };
     let status = operation.status()?;
     let id = short_id(&status.snapshot);
     let mut summary = summarize(&status);
@@ -95,7 +106,18 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
             state.describe_operation(&staged)
         )));
     }
-    let Some(LocalVolume { node, volume }) = placement::local_volume(state, claim)? else {
+    let csi = state
+        .bound_volume(claim)
+        .filter(|it| model::csi::source(it).is_some());
+    let located = match csi {
+        Some(volume) => Some(LocalVolume {
+            node: CsiClaim::find(state, namespace, name)?
+                .reader(Some(&access), operation.status()?.retries)?,
+            volume: placement::describe(volume),
+        }),
+        None => placement::local_volume(state, claim)?,
+    };
+    let Some(LocalVolume { node, volume }) = located else {
         let message = format!("pvc/{name} has no data yet: start a pod that uses it");
         return Err(Failure::Permanent(message));
     };
@@ -132,12 +154,33 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
     Ok(Plan {
         worker: access.grant(state, node).map_err(Failure::Permanent)?,
         volume,
+        is_csi: csi.is_some(),
         freeze: consistency != LIVE,
         retention: repository.spec.retention,
         origin,
         ancestors,
         location,
     })
+}
+
+/// Like [`create_snapshot`], while the volume is mounted.
+async fn create_csi_snapshot(
+    operation: &Operation,
+    spec: &VolumeBackupSpec,
+    plan: &mut Plan,
+) -> Result<bool, Failure> {
+    let (claim, node, freezes) = (&spec.claim_name, plan.worker.node.clone(), plan.freeze);
+    let copy = async {
+        plan.worker.published = Some(mounts::mount(operation, claim, &node, MountMode::ReadOnly).await?);
+        create_snapshot(operation, spec, plan).await
+    };
+    let is_first = tokio::select! {
+        biased;
+        conflict = mounts::find_conflict(operation, claim, &node, freezes) => return Err(conflict),
+        copied = copy => copied?,
+    };
+    mounts::unmount(operation).await?;
+    Ok(is_first)
 }
 
 /// Returns whether the snapshot is the first in its restic repository.

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use leader::Write;
-use model::kinds::volume_operations::{self, Phase};
+use model::kinds::volume_operations::{self, Phase, RestoreMode};
 use proto::Feature;
-use proto::v1::Object;
+use proto::v1::{Object, VolumeRestore};
 use rpc::v1::ResticRepository;
 use rpc::v1::backup_job::Action;
 use state::State;
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
+use super::csi_placement::CsiClaim;
 use super::job::Worker;
 use super::placement::{self, LocalVolume};
 use crate::cluster::Cluster;
@@ -32,7 +33,8 @@ const CHECKS_MAX: usize = 4;
 
 /// Sets the flag of an unfinished restore.
 pub(super) async fn record(operation: &Operation, claim: &str) -> Result<(), Failure> {
-    let flag = may_be_empty(&*operation.cluster, operation.key.namespace(), claim).await;
+    let flag = is_unused_csi_claim(&operation.cluster.state(), operation.key.namespace(), claim)
+        || may_be_empty(&*operation.cluster, operation.key.namespace(), claim).await;
     operation.update(|status| status.volume_may_be_empty = flag).await
 }
 
@@ -54,9 +56,26 @@ pub(crate) async fn release_filled_volumes(cluster: &dyn Cluster, mut changed: w
 fn flagged_restores(state: &State) -> Vec<Object> {
     let flagged = queue::operations(state).filter(|(_, stored)| {
         queue::phase(stored) == Phase::Failed
+            && !expects_empty_csi_volume(state, stored)
             && volume_operations::status(stored).is_some_and(|status| status.volume_may_be_empty)
     });
     flagged.map(|(_, stored)| stored.clone()).collect()
+}
+
+/// Such a volume is not mounted, so the restore's mode is the only evidence about its content.
+fn expects_empty_csi_volume(state: &State, restore: &Object) -> bool {
+    let spec = model::object::of::<VolumeRestore>(restore).and_then(|it| it.spec.as_ref());
+    spec.is_some_and(|spec| {
+        RestoreMode::from_spec(spec) == RestoreMode::IfEmpty
+            && is_unused_csi_claim(state, &model::object::meta(restore).namespace, &spec.claim_name)
+    })
+}
+
+fn is_unused_csi_claim(state: &State, namespace: &str, name: &str) -> bool {
+    let claim = state
+        .claim(namespace, name)
+        .and_then(|claim| CsiClaim::new(state, claim));
+    claim.is_some_and(|claim| claim.users().is_empty())
 }
 
 async fn release_if_filled(cluster: &dyn Cluster, mut restore: Object) {
@@ -84,7 +103,11 @@ async fn may_be_empty(cluster: &dyn Cluster, namespace: &str, claim: &str) -> bo
         return true;
     }
     let repository = ResticRepository::default();
-    let worker = Worker { node, repository };
+    let worker = Worker {
+        node,
+        repository,
+        published: None,
+    };
     let checked = timeout(
         CHECK_TIMEOUT,
         worker.call(cluster, Action::RequireEmpty(volume), None),

@@ -7,7 +7,9 @@ use proto::Feature;
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::carry_up::Frame;
-use rpc::v1::{BackupJob, BackupJobOutput, BackupJobResult, ResticRepository, ResticSnapshot, open};
+use rpc::v1::{
+    BackupJob, BackupJobOutput, BackupJobResult, PublishedVolume, ResticRepository, ResticSnapshot, open,
+};
 use state::record::millis;
 use tonic::{Code, Status};
 
@@ -25,6 +27,8 @@ const LOCK_PAUSE: Duration = Duration::from_secs(10);
 pub(super) struct Worker {
     pub(super) node: String,
     pub(super) repository: ResticRepository,
+    /// The mount of the claim's volume, if that is a CSI volume.
+    pub(super) published: Option<PublishedVolume>,
 }
 
 impl Worker {
@@ -60,10 +64,7 @@ impl Worker {
             return Err(Failure::Wait(message));
         }
         result.map_err(|status| match status.code() {
-            Code::AlreadyExists => Failure::Permanent(
-                "the volume has data, so nothing was restored: pass --overwrite to replace it, or restore into another claim with --from"
-                    .to_owned(),
-            ),
+            Code::AlreadyExists => not_empty(),
             Code::ResourceExhausted => Failure::Transient(status.message().to_owned()),
             _ => status.into(),
         })
@@ -89,6 +90,7 @@ impl Worker {
         let job = BackupJob {
             repository: Some(self.repository.clone()),
             action: Some(action),
+            published: self.published.clone(),
         };
         let mut call = cluster.call(&self.node, open::Call::BackupJob(job)).await?;
         while let Some(Frame::BackupJob(BackupJobOutput { output: Some(output) })) = call.next_frame().await?
@@ -107,6 +109,11 @@ impl Worker {
             "node {node} closed the call without a result"
         )))
     }
+}
+
+pub(super) fn not_empty() -> Failure {
+    let message = "the volume has data, so nothing was restored: pass --overwrite to replace it, or restore into another claim with --from";
+    Failure::Permanent(message.to_owned())
 }
 
 /// A restore or a move needs no lock, so a waiting backup must not block it for long.

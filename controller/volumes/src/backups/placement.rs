@@ -17,7 +17,7 @@ use state::schema_level::agent_supports;
 use super::repository::Access;
 use crate::operation::Failure;
 
-/// A volume on a node's disk.
+/// A volume, and the node that has access to its files.
 pub(super) struct LocalVolume {
     pub(super) node: String,
     pub(super) volume: BoundVolume,
@@ -54,7 +54,9 @@ pub(super) fn local_volume(
 pub(super) fn check_provisionable(state: &State, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
     let name = claim.metadata.as_ref().map_or("", |meta| &meta.name);
     if state.external_provisioning(claim).is_some() {
-        let message = format!("pvc/{name}: its StorageClass must have the provisioner bulkhead.io/local");
+        let message = format!(
+            "pvc/{name}: its StorageClass must have the provisioner bulkhead.io/local, or an installed CSI driver"
+        );
         return Err(Failure::Permanent(message));
     }
     let options = state.binding_options(claim);
@@ -70,7 +72,7 @@ pub(super) fn check_provisionable(state: &State, claim: &PersistentVolumeClaim) 
     Err(Failure::Permanent(format!("pvc/{name}: {why}")))
 }
 
-fn describe(volume: &PersistentVolume) -> BoundVolume {
+pub(super) fn describe(volume: &PersistentVolume) -> BoundVolume {
     let status = volume.status.as_ref();
     BoundVolume {
         uid: volume.metadata.as_ref().map_or("", |meta| &meta.uid).to_owned(),
@@ -176,7 +178,7 @@ pub(super) fn new_home(
 }
 
 /// Returns the active pods that mount a claim, including those that are not scheduled.
-fn pods_with_claim<'a>(
+pub(super) fn pods_with_claim<'a>(
     state: &'a State,
     namespace: &'a str,
     claim: &str,
@@ -203,6 +205,6 @@ fn requested_bytes(state: &State) -> BTreeMap<&str, i64> {
     requested
 }
 
-fn node_names(state: &State) -> impl Iterator<Item = &str> {
+pub(super) fn node_names(state: &State) -> impl Iterator<Item = &str> {
     state.entries(Kind::Node, None, None).map(|(key, _)| key.name())
 }

@@ -74,7 +74,11 @@ impl Access {
                 "the agent of node {node} does not support the S3 settings of the BackupRepository: upgrade it"
             ));
         }
-        Ok(Worker { node, repository })
+        Ok(Worker {
+            node,
+            repository,
+            published: None,
+        })
     }
 }
 

@@ -1,12 +1,16 @@
 //! Executes a VolumeRestore. The node fills a staged volume, and one Raft command then binds the claim to it
 //! ([`state::kinds::storage::replacement`]), so no pod ever sees a partial restore.
 
+mod csi;
+
 use std::time::Duration;
 
 use leader::Write;
-use model::kinds::volume_operations::{OPTIONAL_RESTORE_ANNOTATION, RestoreMode, short_id, source_claim};
+use model::kinds::volume_operations::{
+    OPTIONAL_RESTORE_ANNOTATION, RestoreMode, STOPPING_PODS, short_id, source_claim,
+};
 use model::{Kind, object};
-use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeBackup, VolumeRestoreSpec};
+use proto::v1::{BoundVolume, LineageSpan, PersistentVolumeClaim, VolumeBackup, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{BackupJobResult, RestoreSnapshot, SnapshotListing, SnapshotQuery};
 use state::kinds::storage::reattach::NewerData;
@@ -51,6 +55,7 @@ pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> 
     }
     let report = match operation.status()?.step.as_str() {
         SWITCHED => "an earlier attempt restored the files".to_owned(),
+        _ if csi::is_target(operation, spec) => csi::replace_volume(operation, spec).await?,
         _ => replace_volume(operation, spec).await?,
     };
     let status = operation.status()?;
@@ -180,7 +185,7 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     let hold = Write::unconditional([replacement.hold(Pods::Delete)]);
     let held = operation.commit(hold, |status| {
         status.snapshot = snapshot.id;
-        "StoppingPods".clone_into(&mut status.step);
+        STOPPING_PODS.clone_into(&mut status.step);
     });
     held.await?;
     let has_no_pods = |state: &State| {
@@ -196,15 +201,7 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         worker.run(operation, fill()?).await?;
     }
     let state = operation.cluster.state();
-    let ancestors = match source_claim(spec) == name && spec.path.is_empty() {
-        true => ancestors_after_restore(
-            &state,
-            find_claim(&state, namespace, name)?,
-            &listed.snapshots,
-            &id,
-        ),
-        false => Vec::new(),
-    };
+    let ancestors = superseded_snapshots(&state, find_claim(&state, namespace, name)?, spec, &listed, &id);
     let switch = Write::unconditional([replacement.switch_to_new_lineage(ancestors, state.level())]);
     operation
         .commit(switch, |status| {
@@ -212,7 +209,24 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
             status.volume_may_be_empty = false;
         })
         .await?;
-    let mut report = result.summary;
+    Ok(add_warnings(result.summary, spec, &listed, &id))
+}
+
+fn superseded_snapshots(
+    state: &State,
+    claim: &PersistentVolumeClaim,
+    spec: &VolumeRestoreSpec,
+    listed: &BackupJobResult,
+    id: &str,
+) -> Vec<LineageSpan> {
+    match source_claim(spec) == spec.claim_name && spec.path.is_empty() {
+        true => ancestors_after_restore(state, claim, &listed.snapshots, id),
+        false => Vec::new(),
+    }
+}
+
+/// Appends the reasons why the default snapshot may not be the newest one.
+fn add_warnings(mut report: String, spec: &VolumeRestoreSpec, listed: &BackupJobResult, id: &str) -> String {
     if spec.snapshot.is_empty() {
         if listed.snapshots.last().is_some_and(|newest| newest.id != id) {
             report.push_str("; later snapshots were skipped, because their volume was empty");
@@ -221,7 +235,7 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
             report.push_str(&format!("; a damaged snapshot may be newer: {}", listed.summary));
         }
     }
-    Ok(report)
+    report
 }
 
 /// Waits for a slot. The access is then granted again, because the BackupRepository may have excluded the node meanwhile.

@@ -139,7 +139,7 @@ fn scheduled_times(repository: &BackupRepository, now_ms: i64) -> Option<(Option
     Some((due, next))
 }
 
-/// Returns the selected claims that have lasting data on a node.
+/// Returns the selected claims that have lasting data on a node or in a CSI volume.
 fn scheduled_claims<'a>(
     state: &'a State,
     key: &'a ObjectKey,
@@ -161,9 +161,11 @@ fn scheduled_claims<'a>(
         if namespace.is_some_and(|it| it.deletion_timestamp.is_some()) {
             return None; // a terminating namespace accepts no VolumeBackup
         }
-        let is_ephemeral =
-            controller_ref(&meta.owner_references).is_some_and(|it| it.kind == Kind::Pod.as_str());
-        let has_data = matches!(local_volume(state, claim), Ok(Some(local)) if local.volume.made);
+        let is_ephemeral = controller_ref(&meta.owner_references)
+            .is_some_and(|it| [Kind::Pod.as_str(), Kind::VolumeRestore.as_str()].contains(&it.kind.as_str()));
+        // A raw block volume counts too, so that its failed backup reports the unprotected data.
+        let has_data = model::csi::source(state.bound_volume(claim)?).is_some()
+            || matches!(local_volume(state, claim), Ok(Some(local)) if local.volume.made);
         // A repository in the claim's namespace hides a shared one with the same name.
         let is_visible =
             Repository::resolve(state, claim_key.namespace(), key.name()).is_ok_and(|it| it.key == key);

@@ -1,6 +1,7 @@
 //! Runs the leader's loop on the real state machine. `sleep` only advances the paused clock.
 
 mod cluster;
+mod csi;
 mod origins;
 mod recovery;
 

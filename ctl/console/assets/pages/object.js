@@ -15,6 +15,7 @@ import { stack } from '../ui/layout.js';
 import { tableCard } from '../ui/table-card.js';
 import { columnLabel, isEmptyCell } from '../ui/table-columns.js';
 import { claimActions } from './storage/back-up.js';
+import { csiVolumeCard } from './storage/csi.js';
 import { claimOperations, operationCard } from './storage/operations.js';
 import { snapshotsTab } from './storage/snapshots.js';
 
@@ -30,7 +31,8 @@ const EXTRA_SECTIONS = {
   services: servicePods,
   ingresses: certificatesCard,
   [GATEWAYS]: certificatesCard,
-  persistentvolumeclaims: claimOperations,
+  persistentvolumeclaims: (subject, signal) =>
+    h('div', { class: 'region' }, csiVolumeCard(subject, signal), claimOperations(subject, signal)),
   volumebackups: operationCard,
   volumerestores: operationCard,
   volumemoves: operationCard,

@@ -34,7 +34,7 @@ pub(super) struct RestoreArgs {
     /// Replace the data that the claim has now, and restart its pods
     #[arg(long)]
     overwrite: bool,
-    /// Node for the data, if the claim is not bound or its node was deleted
+    /// Node for the data, if the claim is not bound or its node was deleted; for a CSI volume, the node that fills it
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
     /// Directory of the snapshot that becomes the volume's root; / for a snapshot of `restic backup .` [default: the one that was backed up]

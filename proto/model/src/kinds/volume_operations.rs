@@ -1,6 +1,7 @@
 //! The kinds of `storage.bulkhead.io`: BackupRepository, and the long operations on a claim's data, which share one status.
 
 mod backup;
+pub mod mount_pod;
 mod repository;
 mod restore;
 
@@ -23,6 +24,8 @@ pub use restore::{OPTIONAL_RESTORE_ANNOTATION, RestoreMode, source_claim};
 pub const API_VERSION: &str = "storage.bulkhead.io/v1";
 /// The kinds of operations.
 pub const KINDS: [Kind; 3] = [Kind::VolumeBackup, Kind::VolumeRestore, Kind::VolumeMove];
+/// The step in which a restore has filled the new volume, and keeps pods from using the claim.
+pub const STOPPING_PODS: &str = "StoppingPods";
 
 /// The value of `status.phase`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,15 +3,67 @@
 use std::sync::Arc;
 
 use model::kinds::persistent_volume::is_provisioned;
-use model::kinds::volume_operations::{self, KINDS, Phase, RestoreMode};
+use model::kinds::volume_operations::mount_pod::is_mount_pod;
+use model::kinds::volume_operations::{self, KINDS, Phase, RestoreMode, STOPPING_PODS};
 use model::{Kind, object};
 use proto::Feature;
 use proto::v1::{PersistentVolumeClaim, VolumeRestore};
 
+use crate::key::ObjectKey;
 use crate::record::{Record, millis};
 use crate::store::State;
 
 impl State {
+    /// Returns why a volume operation forbids binding this pod with a claim now.
+    pub(super) fn operation_obstacle(
+        &self,
+        pod: &ObjectKey,
+        claim: &PersistentVolumeClaim,
+    ) -> Option<String> {
+        let Some(volume) = self.bound_volume(claim).and_then(|it| self.csi_volume(it)) else {
+            return self.hold_reason(claim);
+        };
+        let only_mounts = |key: &ObjectKey| {
+            let spec = self.records.get(key).and_then(|it| it.pod()?.template.spec());
+            spec.is_some_and(is_mount_pod)
+        };
+        // A restore checks the volume of a held claim through a mount pod.
+        if !only_mounts(pod)
+            && let Some(reason) = self.hold_reason(claim)
+        {
+            return Some(reason);
+        }
+        if !volume.is_single_node() {
+            return None;
+        }
+        // With a driver that has no VolumeAttachments, only this rule keeps a backup from mounting the file system on a second node.
+        let mut others = self
+            .users_of_claim(claim)
+            .into_iter()
+            .filter(|other| *other != pod);
+        let other = others.find(|other| only_mounts(pod) || only_mounts(other))?;
+        Some(format!("pod/{} must unmount it first", other.name()))
+    }
+
+    /// Returns why no pod may start with a claim whose CSI volume a restore is about to replace.
+    pub(super) fn awaited_adoption(&self, claim: &PersistentVolumeClaim) -> Option<String> {
+        model::csi::source(self.bound_volume(claim)?)?;
+        let meta = claim.metadata.as_ref()?;
+        self.entries(Kind::VolumeRestore, Some(&meta.namespace), None)
+            .find_map(|(key, record)| {
+                let restore = record.typed::<VolumeRestore>()?;
+                let (spec, status) = (restore.spec.as_ref()?, restore.status.as_ref()?);
+                let is_holding =
+                    status.step == STOPPING_PODS && !Phase::from_status(Some(status)).is_finished();
+                (is_holding && spec.claim_name == meta.name).then(|| {
+                    format!(
+                        "volumerestore/{} is replacing its volume; the pod starts afterwards",
+                        key.name()
+                    )
+                })
+            })
+    }
+
     /// Returns why no pod may start with a claim that has no data: a restore into it is unfinished or has failed. The pod would initialize
     /// an empty volume. The wait lasts until a later restore succeeds, the node finds files in the volume, or the VolumeRestore is deleted.
     pub(super) fn awaited_restore(&self, claim: &PersistentVolumeClaim) -> Option<String> {
@@ -84,7 +136,40 @@ impl State {
                 .clone_into(&mut status.message);
             self.revision += 1;
             object::meta_mut(&mut operation).resource_version = self.revision.to_string();
+            let uid = object::meta(&operation).uid.clone();
             self.insert(key, Record::Whole(Arc::new(operation)));
+            self.forget_temporary_objects(&uid);
         }
+    }
+
+    /// Removes an operation's mount pods, and keeps its temporary claims from the garbage collector. The lost part of the history may have
+    /// adopted their volumes, so a deletion could destroy the only copy.
+    fn forget_temporary_objects(&mut self, operation_uid: &str) {
+        let owned = self
+            .temporary_objects(operation_uid)
+            .map(|(key, record)| (key.clone(), record.object(key)));
+        for (key, mut temporary) in Vec::from_iter(owned) {
+            if key.kind == Kind::Pod {
+                self.remove(&key);
+                continue;
+            }
+            self.revision += 1;
+            let meta = object::meta_mut(&mut temporary);
+            meta.owner_references.clear();
+            meta.resource_version = self.revision.to_string();
+            self.insert(key, Record::Whole(Arc::new(temporary)));
+        }
+    }
+
+    /// Returns the mount pods and the temporary claims of an operation.
+    pub fn temporary_objects<'a>(
+        &'a self,
+        operation_uid: &str,
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Record)> {
+        let is_supported = self.supports(Feature::VolumeLineage);
+        self.owned(operation_uid).filter(move |(key, record)| {
+            let spec = record.pod().and_then(|pod| pod.template.spec());
+            is_supported && (key.kind == Kind::PersistentVolumeClaim || spec.is_some_and(is_mount_pod))
+        })
     }
 }

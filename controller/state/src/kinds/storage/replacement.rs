@@ -9,6 +9,7 @@
 //! | hold | stops the claim's pods, and forbids binding others |
 //! | switch | binds the claim to the staged volume, and retires the previous one |
 //! | abort | retires the staged volume |
+//! | adopt | the only step for a CSI volume, which is provisioned for a temporary claim: binds the claim to it, and releases the previous one |
 //!
 //! A retired volume is the terminating PersistentVolume `retired-UID`. Its node deletes the data like that of any deleted volume.
 
@@ -20,7 +21,7 @@ use proto::Feature;
 use proto::Timestamp;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::replace_volume::Step;
-use proto::state::v1::{HoldClaim, ReplaceVolume, StageVolume, SwitchVolume};
+use proto::state::v1::{AdoptVolume, HoldClaim, ReplaceVolume, StageVolume, SwitchVolume};
 use proto::v1::persistent_volume_spec::Source;
 use proto::v1::{LineageSpan, PersistentVolume, PersistentVolumeClaim, StorageClass};
 
@@ -140,6 +141,11 @@ impl Replacement {
         self.operation(Step::Abort(true))
     }
 
+    /// Binds the claim to the CSI volume of a temporary claim, which a node must have completed and synced.
+    pub fn adopt(&self, adoption: AdoptVolume) -> Op {
+        self.operation(Step::Adopt(adoption))
+    }
+
     fn operation(&self, step: Step) -> Op {
         Op::ReplaceVolume(Box::new(ReplaceVolume {
             claim_uid: self.claim_uid.clone(),
@@ -212,7 +218,10 @@ impl State {
     /// Returns why no pod may be bound with a claim now.
     pub fn hold_reason(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         let Some(staged) = self.staged_volume(claim).filter(|it| it.held_since.is_some()) else {
-            return self.awaited_restore(claim).or_else(|| self.rival_volume(claim));
+            return self
+                .awaited_adoption(claim)
+                .or_else(|| self.awaited_restore(claim))
+                .or_else(|| self.rival_volume(claim));
         };
         let operation = self.describe_operation(&staged);
         Some(format!(
@@ -241,7 +250,11 @@ pub fn foreign_volume_reason(volume: &PersistentVolume) -> Option<String> {
     let place = match volume.spec.as_ref().and_then(|spec| spec.source.as_ref()) {
         _ if is_provisioned(volume) => return None,
         Some(Source::Nfs(_)) => "an NFS export, which every node can mount",
-        Some(Source::Csi(_)) => "a CSI volume, whose data only its driver can copy or snapshot",
+        Some(Source::Csi(_)) => {
+            let why = "its volume is a CSI volume, which its driver provides on the node of its pods; to copy data to another \
+                       node or class, use `ctl volume backup` and `ctl volume restore --from`";
+            return Some(why.to_owned());
+        }
         Some(Source::HostPath(_)) => "a hostPath",
         Some(Source::Local(_)) | None => "a local directory that Bulkhead did not provision",
     };

@@ -7,10 +7,12 @@ import { denial } from '../../lib/permissions.js';
 import { button, checkbox, select } from '../../ui/controls.js';
 import { confirmAction } from '../../ui/dialog.js';
 import { toast } from '../../ui/toast.js';
+import { claimVolumes } from './csi.js';
 import { watchRepositories } from './repositories.js';
 
 /** @import { BackupOptions, Item } from '../../api-types.js' */
 /** @import { Subject } from '../../object/page.js' */
+/** @import { ClaimVolumes } from './csi.js' */
 
 const CONSISTENCIES = [
   { value: '', label: 'As set in the repository' },
@@ -20,9 +22,10 @@ const CONSISTENCIES = [
 
 /**
  * Creates the buttons of claims, with one permission check for each namespace. Render them again when `changes` notifies.
+ * @param {ClaimVolumes} details
  * @param {AbortSignal} signal
  */
-export function backupButtons(signal) {
+export function backupButtons(details, signal) {
   /** @type {Map<string, Live<string>>} */
   const denials = new Map();
   const changes = new Live();
@@ -33,7 +36,7 @@ export function backupButtons(signal) {
       denied.subscribe(() => changes.notify(), signal);
       denials.set(claim.namespace, denied);
     }
-    const disabledReason = denied.value || (claim.status === 'Bound' ? '' : 'The claim is not bound to a volume.');
+    const disabledReason = denied.value || obstacle(claim, details);
     return button('Back up now', { icon: 'download', disabledReason, onClick: () => confirmBackup(claim) });
   };
   return { changes, render };
@@ -44,8 +47,22 @@ export function backupButtons(signal) {
  * @param {AbortSignal} signal
  */
 export function claimActions(subject, signal) {
-  const { changes, render } = backupButtons(signal);
-  return region([subject.changes, changes], signal, () => render(subject.item));
+  const details = claimVolumes(subject.ref.namespace, signal);
+  const { changes, render } = backupButtons(details, signal);
+  return region([subject.changes, details.changes, changes], signal, () => render(subject.item));
+}
+
+/**
+ * Returns why a claim cannot be backed up, or an empty string.
+ * @param {Item} claim
+ * @param {ClaimVolumes} details
+ */
+function obstacle(claim, details) {
+  if (claim.object.spec.volumeMode === 'Block') return 'A raw block volume has no files. Use a VolumeSnapshot.';
+  if (claim.status !== 'Bound') return 'The claim is not bound to a volume.';
+  const { metadata, spec } = details.volume(claim) ?? {};
+  const isSupported = !spec || spec.csi || spec.local?.path.includes(metadata.uid);
+  return isSupported ? '' : 'Backups cover only CSI volumes and those of the built-in provisioner.';
 }
 
 /** @param {Item} claim */
