@@ -1,6 +1,6 @@
 //! Explains why a Job failed, or why its next pod has not started.
 
-use model::kinds::job::COMPLETION_INDEX;
+use model::kinds::job::{COMPLETION_INDEX, is_managed_externally};
 use model::object;
 use proto::v1::{Job, Pod};
 use state::kinds::job;
@@ -37,6 +37,13 @@ impl Diagnoser<'_> {
             let message = "it is suspended and has no pods";
             let hint = "apply it with spec.suspend false";
             causes.push(cause(Severity::Waiting, &subject, "Suspended", message).hint(hint));
+        } else if is_managed_externally(&spec) && status.active == 0 {
+            let message = format!(
+                "the controller {} manages the Job and reports no active pod",
+                spec.managed_by
+            );
+            let hint = "check that controller, or recreate the Job without spec.managedBy";
+            causes.push(cause(Severity::Waiting, &subject, "ManagedExternally", message).hint(hint));
         } else if spec.parallelism == Some(0) {
             let message = "none of its pods may run: spec.parallelism is 0";
             let hint = "apply it with another parallelism";

@@ -28,6 +28,7 @@ pub(crate) use pod::add_condition_generations;
 pub use pod::add_container_resources;
 
 use crate::kinds::ingress::check_addresses;
+use crate::kinds::job::{is_managed_externally, validate_external_status};
 use crate::validate::{self, Cause, Errors, FieldError};
 use crate::{Kind, object, quantity, rules, write};
 
@@ -92,8 +93,13 @@ fn protect_fields(errors: &mut Errors, new: &mut Object, live: &Object) {
             keep(errors, "status.phase", &mut new.phase, &old.phase, hint);
         }
         (Any::Job(new), Any::Job(old)) => {
+            let external = old.spec.as_ref().filter(|spec| is_managed_externally(spec));
             let (new, old) = statuses!(new, old);
-            protect_job(errors, new, &old);
+            match external {
+                Some(spec) => validate_external_status(errors, spec, new, &old),
+                None => protect_job(errors, new, &old),
+            }
+            protect_job_outcome(errors, new, &old);
         }
         (Any::CronJob(new), Any::CronJob(old)) => {
             let (new, old) = statuses!(new, old);
@@ -172,16 +178,20 @@ fn protect_job(errors: &mut Errors, new: &mut JobStatus, old: &JobStatus) {
     new.last_failure_time = old.last_failure_time;
     new.index_failures.clone_from(&old.index_failures);
     let is_true = |status: &JobStatus, name| rules::has_condition(&status.conditions, name, "True");
+    let is_finished = |status| is_true(status, "Complete") || is_true(status, "Failed");
+    if is_finished(new) && !is_finished(old) && (old.active > 0 || old.terminating > 0) {
+        let message = "cannot finish a Job whose pods are running: set FailureTarget or SuccessCriteriaMet";
+        errors.add("status.conditions", message);
+    }
+}
+
+fn protect_job_outcome(errors: &mut Errors, new: &JobStatus, old: &JobStatus) {
+    let is_true = |status: &JobStatus, name| rules::has_condition(&status.conditions, name, "True");
     for name in ["Complete", "Failed", "FailureTarget", "SuccessCriteriaMet"] {
         if is_true(old, name) && !is_true(new, name) {
             let message = format!("cannot disable the terminal {name}=True condition");
             errors.add("status.conditions", message);
         }
-    }
-    let is_finished = |status| is_true(status, "Complete") || is_true(status, "Failed");
-    if is_finished(new) && !is_finished(old) && (old.active > 0 || old.terminating > 0) {
-        let message = "cannot finish a Job whose pods are running: set FailureTarget or SuccessCriteriaMet";
-        errors.add("status.conditions", message);
     }
 }
 

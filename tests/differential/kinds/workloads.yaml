@@ -100,10 +100,13 @@
   - {spec: {podFailurePolicy: {rules: [{action: Ignore, onPodConditions: [{type: DisruptionTarget}]}]}}}
   - {spec: {manualSelector: true, selector: *selector, template: {metadata: {labels: {app: one}}}}}
   - {spec: {managedBy: example.com/other}}
+  - {spec: {managedBy: kubernetes.io/job-controller}}
+  - {spec: {managedBy: other}}
   - {spec: {template: {spec: {restartPolicy: null}}}}
   - {spec: {completionMode: Indexed, parallelism: 2}}
   updates:
   - {spec: {completions: 5}}
+  - {spec: {managedBy: example.com/other}}
   - {spec: {template: {spec: {containers: [{name: main, image: 'hello:2'}]}}}}
 
 - collection: /apis/batch/v1/namespaces/$ns/cronjobs

@@ -86,9 +86,8 @@ const RENAMED_FIELDS: [(&str, &str, Option<&str>); 13] = [
 
 /// The fields that responses contain although the schema lacks them: the end of the definition's name, the fields, and their type.
 #[rustfmt::skip]
-const ADDED_FIELDS: [(&str, &[&str], &str); 8] = [
+const ADDED_FIELDS: [(&str, &[&str], &str); 7] = [
     ("autoscaling.v1.HorizontalPodAutoscalerStatus", &["currentCPUUtilizationPercentage"], "integer"),
-    ("batch.v1.JobSpec", &["managedBy"], "string"),
     ("core.v1.NodeSpec", &["podCIDRs"], "[]string"),
     ("core.v1.NodeSystemInfo", &["containerRuntimeVersion", "kubeProxyVersion", "kubeletVersion", "systemUUID"], "string"),
     ("core.v1.PodSpec", &["serviceAccount"], "string"),
@@ -219,7 +218,10 @@ impl Schemas {
             properties.entry(name).or_insert_with(unsupported);
         }
         properties.sort_keys();
-        let mut schema = json!({ "type": "object", "properties": properties });
+        let mut schema = json!({ "type": "object" });
+        if !properties.is_empty() {
+            schema["properties"] = properties.into();
+        }
         if !required.is_empty() {
             schema["required"] = required.into();
         }

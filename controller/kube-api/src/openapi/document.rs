@@ -149,6 +149,15 @@ mod tests {
         assert_references_resolve(&document);
     }
 
+    /// Go's types omit empty lists and maps, so a document with one would change when a client encodes it again.
+    #[test]
+    fn v3_document_has_no_empty_lists_or_properties() {
+        let text = build(Format::V3, None).to_string();
+        for empty in [r#"":[]"#, r#""properties":{}"#] {
+            assert!(!text.contains(empty), "{empty}");
+        }
+    }
+
     #[test]
     fn v2_document_has_the_definition_names_of_kubernetes() {
         let document = build(Format::V2Json, None);

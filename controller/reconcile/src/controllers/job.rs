@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
 use model::kinds::job::indexes::Indexes;
-use model::kinds::job::{CONTROLLER_UID, replaces_only_terminated_pods};
+use model::kinds::job::{CONTROLLER_UID, is_managed_externally, replaces_only_terminated_pods};
 use model::name::GENERATED_PREFIX_MAX;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
@@ -105,6 +105,9 @@ impl JobSync<'_> {
         if let Some(ended) = ended {
             return self.delete_after_ttl(result, ended);
         }
+        if is_managed_externally(self.spec) {
+            return; // only the TTL applies, for which Kubernetes has a separate controller
+        }
         if self.adopt(result) {
             return; // pods are counted once the change of ownership is applied
         }
@@ -198,6 +201,7 @@ impl JobSync<'_> {
         match (was_suspended, self.spec.suspend) {
             (false, true) => {
                 self.set_condition(status, "Suspended", ("JobSuspended", "Job suspended"));
+                status.start_time = None;
                 vec![self.subject().normal("Suspended", "Job suspended".to_owned())]
             }
             (true, false) => {
@@ -455,7 +459,11 @@ impl JobSync<'_> {
         let Some(seconds) = self.spec.ttl_seconds_after_finished else {
             return;
         };
-        let ended = millis(ended.last_transition_time.as_ref());
+        // A client may have written the condition without a time. As in Kubernetes, such a Job never expires.
+        let Some(ended) = &ended.last_transition_time else {
+            return;
+        };
+        let ended = millis(Some(ended));
         let time = ended.saturating_add(i64::from(seconds) * 1000);
         if self.view.now < time {
             return result.requeue(Some(time));

@@ -302,6 +302,22 @@ fn active_deadline_and_ttl_are_enforced() {
 }
 
 #[test]
+fn job_of_another_controller_gets_no_pods_and_no_counts() {
+    let external = JobSpec {
+        managed_by: "example.com/other".to_owned(),
+        ..job_spec(1, Some(1))
+    };
+    assert_eq!(leader_with_job(external.clone()).state.count(Kind::Pod), 0);
+    // The built-in controller creates the pod here, in place of the other controller.
+    let mut leader = leader_with_job(job_spec(1, Some(1)));
+    put_job(&mut leader, external);
+    let (before, pod) = (status(&leader), active_pods(&leader).remove(0));
+    finish_pod(&mut leader, &pod, "Succeeded");
+    leader.converge();
+    assert_eq!(status(&leader), before);
+}
+
+#[test]
 fn suspended_job_has_no_pods_and_counts_none() {
     let mut leader = leader_with_job(job_spec(2, Some(2)));
     let pods = active_pods(&leader);
@@ -318,6 +334,7 @@ fn suspended_job_has_no_pods_and_counts_none() {
         (counts(&leader), true_conditions(&leader)),
         ((0, 0, 0), vec!["Suspended JobSuspended".to_owned()])
     );
+    assert_eq!(status(&leader).start_time, None);
     for pod in &pods {
         finish_pod(&mut leader, pod, "Failed");
         report_pod(&mut leader, pod, None);

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use model::kinds::job::{GIVEN_UP, replaces_only_terminated_pods};
+use model::kinds::job::{GIVEN_UP, is_managed_externally, replaces_only_terminated_pods};
 use proto::state::v1::{CreatePods, GiveUp};
 use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Job, JobSpec, JobStatus, Object, PodStatus};
@@ -98,10 +98,12 @@ impl ApplyContext {
         Ok(())
     }
 
+    /// Returns the Job that counts the pod. An external controller counts the pods of its Jobs itself.
     fn job_of(&self, pod: &PodRecord) -> Option<(&ObjectKey, &Arc<Object>)> {
         let owner = controller_ref(pod.template.owners())?;
         let key = self.state.by_uid.get(owner.uid.as_str())?;
         match self.state.records.get(key)? {
+            Record::Whole(object) if job_spec(object).is_some_and(is_managed_externally) => None,
             Record::Whole(object) if matches!(object.object, Some(Any::Job(_))) => Some((key, object)),
             _ => None,
         }

@@ -287,7 +287,6 @@ pub(crate) fn is_kept_no_op(message: &str, name: &str, value: &Value) -> bool {
             name == "storage" && value.as_str().is_some_and(|text| quantity::parse(text).is_ok())
         }),
         ("ServiceSpec", "ipFamilyPolicy") => value == "PreferDualStack",
-        ("JobSpec", "managedBy") => value == "kubernetes.io/job-controller",
         _ => false,
     }
 }

@@ -1,5 +1,6 @@
 //! Job: pods that run to completion (Kubernetes, pkg/apis/batch/validation).
 
+mod external;
 pub mod indexes;
 mod policy;
 
@@ -14,6 +15,9 @@ use crate::rules::{
 };
 use crate::validate::{Errors, pod};
 use crate::{InvalidValue, name};
+
+pub use external::is_managed_externally;
+pub(crate) use external::validate_external_status;
 
 /// The default `backoffLimit`.
 pub const BACKOFF_LIMIT: i32 = 6;
@@ -74,14 +78,16 @@ impl KindRules for Job {
     }
 
     fn validate_update(&self, before: &Self, errors: &mut Errors) {
-        let has_begun = before
-            .status
-            .as_ref()
-            .is_some_and(|status| status.start_time.is_some());
+        // Kubernetes, pkg/registry/batch/job/strategy.go, `shouldAllowMutablePodTemplate`.
+        let is_idle = before.status.as_ref().is_none_or(|status| {
+            status.active == 0
+                && (status.start_time.is_none()
+                    || find_true_condition(&status.conditions, "Suspended").is_some())
+        });
         let (Some(before), Some(after)) = (&before.spec, &self.spec) else {
             return;
         };
-        let waits = before.suspend && !has_begun;
+        let waits = before.suspend && is_idle;
         let name = self.metadata.as_ref().map_or("", |meta| &meta.name);
         let message = format!("cannot change: `ctl delete job/{name}` first, then apply it again");
         let namespace = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
@@ -98,6 +104,7 @@ impl KindRules for Job {
                 before.template == after.template || (waits && differs_only_in_scheduling(before, after)),
             ),
             ("completionMode", before.completion_mode == after.completion_mode),
+            ("managedBy", before.managed_by == after.managed_by),
             ("selector", before.selector == after.selector),
             ("manualSelector", before.manual_selector == after.manual_selector),
             (
@@ -184,6 +191,7 @@ pub(super) fn validate_spec(errors: &mut Errors, path: &str, spec: &JobSpec) {
             errors.range(format!("{path}.{field}"), value, 0, i32::MAX);
         }
     }
+    external::validate_managed_by(errors, path, spec);
     policy::validate_indexed(errors, path, spec);
     policy::validate_failure_policy(errors, path, spec);
     match (&spec.selector, spec.manual_selector) {
@@ -224,7 +232,7 @@ pub fn replaces_only_terminated_pods(spec: &JobSpec) -> bool {
     }
 }
 
-/// Whether only the scheduling directives differ. A queue controller sets them when it resumes a suspended Job.
+/// Whether only the scheduling directives and container resources differ. A queue controller sets them when it resumes a suspended Job.
 fn differs_only_in_scheduling(before: &JobSpec, after: &JobSpec) -> bool {
     let parts = |spec: &JobSpec| {
         let template = TemplateContent::from(spec.template.clone().unwrap_or_default());
@@ -236,6 +244,10 @@ fn differs_only_in_scheduling(before: &JobSpec, after: &JobSpec) -> bool {
         meta.annotations.clear();
         pods.node_selector.clear();
         pods.tolerations.clear();
+        pods.scheduling_gates.clear();
+        for container in pods.containers.iter_mut().chain(&mut pods.init_containers) {
+            container.resources = None;
+        }
         // As in Kubernetes, node affinity may change, but inter-pod affinity may not.
         if let Some(affinity) = &mut pods.affinity {
             affinity.node_affinity = None;

@@ -128,6 +128,37 @@ fn job_keeps_its_counts_and_its_outcome() {
 }
 
 #[test]
+fn external_controller_writes_the_counts_and_the_outcome_of_its_job() {
+    let spec = json!({ "managedBy": "example.com/other", "completionMode": "Indexed", "completions": 2 });
+    let stored = json!({ "spec": spec, "status": { "succeeded": 1, "active": 1 } });
+    let [met, complete] =
+        ["SuccessCriteriaMet", "Complete"].map(|name| json!({ "type": name, "status": "True" }));
+    let valid = json!({
+        "succeeded": 2, "completedIndexes": "0,1", "conditions": [met, complete], "completionTime": "2026-01-01T00:00:00Z",
+    });
+    assert_eq!(
+        write_status(Kind::Job, stored.clone(), valid.clone()),
+        Ok(valid.clone())
+    );
+    for (field, value) in [
+        ("succeeded", json!(0)),
+        ("active", json!(1)),
+        ("ready", json!(1)),
+        ("completedIndexes", json!("0-2")),
+        ("failedIndexes", json!("1")),
+        ("conditions", json!([complete])),
+        ("completionTime", Value::Null),
+    ] {
+        let mut status = valid.clone();
+        status[field] = value;
+        assert_eq!(
+            write_status(Kind::Job, stored.clone(), status),
+            refused(&format!("status.{field}"))
+        );
+    }
+}
+
+#[test]
 fn claim_capacity_cannot_grow() {
     let stored = json!({ "status": { "phase": "Bound", "capacity": { "storage": "1Gi" } } });
     let written = write_status(

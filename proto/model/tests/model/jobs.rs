@@ -73,18 +73,68 @@ fn parallelism_without_completions_is_a_work_queue() {
 
 #[test]
 fn unsupported_job_fields_are_rejected() {
-    for field in [
-        "managedBy: example.com/other",
-        "scheduling: {schedulingPolicy: {}}",
+    let text = format!(
+        "{{apiVersion: batch/v1, kind: Job, metadata: {{name: a}}, spec: {{scheduling: {{schedulingPolicy: {{}}}}, {TEMPLATE}}}}}"
+    );
+    let refused = read::manifests("job.yaml", text.as_bytes())
+        .unwrap_err()
+        .to_string();
+    assert!(refused.contains("spec.scheduling"), "{refused}");
+}
+
+#[test]
+fn managed_by_is_an_immutable_domain_prefixed_path() {
+    let built_in = job(
+        "a",
+        &format!("managedBy: kubernetes.io/job-controller, {TEMPLATE}"),
+    );
+    assert_eq!(
+        spec(&built_in).managed_by,
+        "",
+        "the default needs no schema level"
+    );
+    let external = job("a", &format!("managedBy: example.com/other, {TEMPLATE}"));
+    assert_eq!(paths(validate::update(&built_in, &external)), ["spec.managedBy"]);
+    for name in [
+        "other",
+        "a.io/",
+        "/a",
+        "A_/a",
+        "a.io/a b",
+        &format!("a.io/{}", "x".repeat(59)),
     ] {
-        let text = format!(
-            "{{apiVersion: batch/v1, kind: Job, metadata: {{name: a}}, spec: {{{field}, {TEMPLATE}}}}}"
+        let mut invalid = object::into::<Job>(external.clone()).unwrap();
+        invalid.spec.as_mut().unwrap().managed_by = name.to_owned();
+        assert_eq!(
+            paths(validate::object(&object::from(invalid))),
+            ["spec.managedBy"],
+            "{name}"
         );
-        let refused = read::manifests("job.yaml", text.as_bytes())
-            .expect_err(field)
-            .to_string();
-        let name = field.split(':').next().unwrap();
-        assert!(refused.contains(&format!("spec.{name}")), "{field}: {refused}");
+    }
+}
+
+#[test]
+fn resources_can_change_once_a_suspended_job_has_no_active_pod() {
+    let resized = job(
+        "a",
+        &TEMPLATE.replace("a:1", "a:1, resources: {limits: {cpu: 1}}"),
+    );
+    for (suspend, active, is_allowed) in [(true, 0, true), (true, 1, false), (false, 0, false)] {
+        let mut before = object::into::<Job>(job("a", &format!("suspend: {suspend}, {TEMPLATE}"))).unwrap();
+        before.status = Some(JobStatus {
+            active,
+            start_time: Some(Timestamp::default()),
+            conditions: vec![Condition {
+                r#type: "Suspended".to_owned(),
+                status: "True".to_owned(),
+                ..Condition::default()
+            }],
+            ..JobStatus::default()
+        });
+        assert_eq!(
+            validate::update(&object::from(before), &resized).is_empty(),
+            is_allowed
+        );
     }
 }
 
