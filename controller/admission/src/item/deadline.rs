@@ -1,5 +1,5 @@
-//! Checks a write that adds `activeDeadlineSeconds` to a pod. That would move the pod between ResourceQuota scopes, and quotas are checked
-//! only at creation.
+//! Checks a write that adds `activeDeadlineSeconds` to a pod. That moves the pod between ResourceQuota scopes. The state machine
+//! enforces the limits, but checks only at creation that a pod specifies the resources that a quota counts.
 
 use model::kinds::resource_quota::{NOT_TERMINATING, TERMINATING, scopes};
 use model::validate::FieldError;
@@ -19,12 +19,11 @@ pub(super) fn check_quota_scope(state: &State, live: &Object, wanted: &Object) -
         all.any(|scope| [TERMINATING, NOT_TERMINATING].contains(&scope.scope_name.as_str()))
     };
     let mut quotas = state.list(Kind::ResourceQuota, Some(&object::meta(live).namespace), None);
-    quotas.find(is_scoped_by_deadline).map(|quota| FieldError {
+    quotas.find(is_scoped_by_deadline)?;
+    let spec = object::of::<Pod>(wanted)?.spec.as_ref()?;
+    Some(FieldError {
         cause: model::validate::Cause::Forbidden,
         path: "spec.activeDeadlineSeconds".to_owned(),
-        message: format!(
-            "cannot be added to an existing pod, because it changes the pod's scope in {}: delete the pod and create it again",
-            object::display(&quota)
-        ),
+        message: state.missing_resources_error(&object::meta(live).namespace, spec)?,
     })
 }

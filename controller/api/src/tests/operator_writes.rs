@@ -381,11 +381,51 @@ async fn pod_update_may_add_tolerations_and_shorten_the_deadline() {
             .0,
         201
     );
-    let (code, response) = patch("b", json!({ "activeDeadlineSeconds": 60 })).await;
-    assert!(
-        code == 422 && response.to_string().contains("brief"),
-        "{response}"
-    );
+    // The deadline moves the pod into the scope of the quota, in which the pod `a` already is.
+    for (hard, expected, part) in [
+        (json!({ "pods": "1" }), 403, "exceeded quota: brief"),
+        (json!({ "pods": "2", "cpu": "1" }), 422, "must specify cpu"),
+        (json!({ "cpu": null }), 200, "activeDeadlineSeconds"),
+    ] {
+        let (path, change) = (
+            format!("{HERE}/resourcequotas/brief"),
+            json!({ "spec": { "hard": hard } }),
+        );
+        assert_eq!(send_as_admin(&endpoint, "PATCH", &path, change).await.0, 200);
+        let (code, response) = patch("b", json!({ "activeDeadlineSeconds": 60 })).await;
+        assert!(
+            code == expected && response.to_string().contains(part),
+            "{response}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policy_denies_a_creation_before_its_name_conflicts() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["configmaps"] });
+    let validation = json!({ "expression": "!has(object.data) && object.metadata.uid != ''" });
+    for (resource, spec) in [
+        (
+            "policies",
+            json!({ "matchConstraints": { "resourceRules": [rule] }, "validations": [validation] }),
+        ),
+        (
+            "policybindings",
+            json!({ "policyName": "empty", "validationActions": ["Deny"] }),
+        ),
+    ] {
+        let path = format!("/apis/admissionregistration.k8s.io/v1/validatingadmission{resource}");
+        let body = json!({ "metadata": { "name": "empty" }, "spec": spec });
+        assert_eq!(send_as_admin(&endpoint, "POST", &path, body).await.0, 201);
+    }
+    for (data, expected) in [(Value::Null, 201), (Value::Null, 409), (json!({ "a": "b" }), 422)] {
+        let body = json!({ "metadata": { "name": "a" }, "data": data });
+        let (code, response) =
+            send_as_admin(&endpoint, "POST", "/api/v1/namespaces/default/configmaps", body).await;
+        assert_eq!(code, expected, "{response}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use admission::refusal::rejection_status;
+use admission::refusal::{Reason, rejection_status};
 use admission::{AdmissionRequest, Decision, PreparedItem, derive_uid};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -10,6 +10,7 @@ use model::admission::object_type::{ObjectType, WrittenPart};
 use model::admission::review::Denial;
 use model::admission::scale::{self, ScalePaths};
 use model::admission::{Attributes, Operation};
+use model::display::age::format_timestamp;
 use model::{Kind, object};
 use proto::Timestamp;
 use proto::state::v1::command::Kind as Body;
@@ -121,7 +122,27 @@ impl Dispatcher {
                 prepared,
             )
         });
-        let decision = decision.await.map_err(failed)?.map_err(rejection_status)?;
+        let decision = match decision.await.map_err(failed)? {
+            Ok(decision) => decision,
+            Err(refusals) => {
+                // Kubernetes detects an existing name only after the validating phase, so a denial takes precedence.
+                if refusals
+                    .iter()
+                    .all(|refusal| refusal.reason == Reason::AlreadyExists.as_str())
+                    && let Ok([Some(mut subject)]) = <[_; 1]>::try_from(subjects)
+                    && subject.request.operation == Operation::Create
+                {
+                    subject.show_created(derive_uid(id, 0), now);
+                    let scope = Scope {
+                        state,
+                        notes: origin.notes,
+                        item: 0,
+                    };
+                    self.validate_item(scope, origin, subject, None).await?;
+                }
+                return Err(rejection_status(refusals));
+            }
+        };
         // This check reads the mutated objects, so a mutation grants no permission that the user lacks.
         authorization::check_apply(state, origin.user, request, &decision)?;
 
@@ -251,6 +272,14 @@ impl Subject {
             .ok_or("the object has no replica count")?;
         *place = scale::replicas(&self.request.object)?.into();
         Ok(self.object_type.apply_mutation(original, &whole, self.part)?)
+    }
+
+    /// Adds the metadata of a new object, for a creation that has no dry run.
+    fn show_created(&mut self, uid: String, now: Timestamp) {
+        if let Some(Value::Object(meta)) = self.request.object.get_mut("metadata") {
+            meta.insert("uid".to_owned(), uid.into());
+            meta.insert("creationTimestamp".to_owned(), format_timestamp(&now).into());
+        }
     }
 
     /// Replaces the requested object with the result of the dry run, which has its name, uid, addresses and generation.

@@ -136,9 +136,10 @@ fn retention_policy_ignores_a_claim_with_another_controller() {
         ..Default::default()
     };
     let mut claim = get(&cluster.state, "PersistentVolumeClaim", "data-my-db-0");
-    object::meta_mut(&mut claim)
-        .owner_references
-        .push(controller.clone());
+    let owners = &mut object::meta_mut(&mut claim).owner_references;
+    assert_eq!(owners[0].controller.take(), Some(true));
+    assert_eq!(owners[0].block_owner_deletion, Some(true));
+    owners.push(controller.clone());
     cluster.put(claim);
     cluster.converge(|_| {});
     let claim = get(&cluster.state, "PersistentVolumeClaim", "data-my-db-0");

@@ -73,6 +73,31 @@ fn pod_requesting(name: &str, cpu: &str) -> Pod {
 }
 
 #[test]
+fn attributes_class_scope_counts_only_the_claims_of_that_class() {
+    let mut state = cluster();
+    raise_level(&mut state, SCHEMA_LEVEL);
+    let scoped = testkit_state::parse(
+        "{apiVersion: v1, kind: ResourceQuota, metadata: {name: compute, namespace: default}, spec: {hard: {requests.storage: 1Gi}, \
+         scopeSelector: {matchExpressions: [{scopeName: VolumeAttributesClass, operator: In, values: [gold]}]}}}",
+    );
+    let claim = |name: &str, class: &str| {
+        put(testkit_state::parse(&format!(
+            "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}, namespace: default}}, spec: {{storageClassName: '', \
+             volumeAttributesClassName: {class}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}}}"
+        )))
+    };
+    run(&mut state, 1, vec![put(scoped)]);
+    run(
+        &mut state,
+        1,
+        vec![claim("a", "gold"), claim("b", "silver"), claim("c", "null")],
+    );
+    assert_eq!(used(&state, "requests.storage"), "1Gi");
+    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![claim("d", "gold")])));
+    assert!(message.contains("exceeded quota"), "{message}");
+}
+
+#[test]
 fn quota_rejects_a_whole_transaction_and_reports_the_rest() {
     let mut state = with_quota(&[("pods", "3"), ("requests.cpu", "2")]);
     run(&mut state, 1, vec![put(from(pod_requesting("a", "500m")))]);

@@ -73,7 +73,10 @@ impl ParsedQuota {
                 .template
                 .spec()
                 .is_some_and(|spec| usage::matches_scopes(&self.scopes, spec)),
-            Record::Whole(_) => self.scopes.is_empty(),
+            Record::Whole(_) => self
+                .scopes
+                .iter()
+                .all(|scope| usage::matches_claim_scope(scope, record)),
         };
         let takes = |line: &HardLimit| {
             if is_in_scope {
@@ -330,8 +333,8 @@ impl State {
             })
     }
 
-    /// Requires each container to specify the CPU and memory that a quota counts (Kubernetes, pkg/quota/v1/evaluator/core, `Constraints`).
-    pub(crate) fn check_required_resources(&self, namespace: &str, spec: &PodSpec) -> Result<(), String> {
+    /// Returns the error if a container omits the CPU or memory that a quota counts (Kubernetes, pkg/quota/v1/evaluator/core, `Constraints`).
+    pub fn missing_resources_error(&self, namespace: &str, spec: &PodSpec) -> Option<String> {
         for (key, sums) in self.indices.quotas.in_namespace(namespace) {
             if !usage::matches_scopes(&sums.rule.scopes, spec) {
                 continue;
@@ -340,14 +343,14 @@ impl State {
             let missing = lines.filter_map(|line| usage::missing_resources(&line.name, &line.measure, spec));
             let missing: Vec<String> = missing.collect();
             if !missing.is_empty() {
-                return Err(format!(
+                return Some(format!(
                     "failed quota: {}: must specify {} (or set defaults with a LimitRange)",
                     key.name(),
                     missing.join("; ")
                 ));
             }
         }
-        Ok(())
+        None
     }
 
     /// Applies the priority, the RuntimeClass, the token volume and the LimitRange defaults to a new pod. Returns the reason if the pod is
@@ -363,7 +366,7 @@ impl State {
         self.add_token_volume(namespace, spec);
         self.apply_limit_ranges(namespace, meta, spec)?;
         match self.indices.quotas.has_any(namespace) {
-            true => self.check_required_resources(namespace, spec),
+            true => self.missing_resources_error(namespace, spec).map_or(Ok(()), Err),
             false => Ok(()),
         }
     }

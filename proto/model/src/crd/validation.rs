@@ -125,7 +125,8 @@ impl Validator {
             } else if let Some(below) = &schema.additional_properties
                 && !(is_resource && HEADER_FIELDS.contains(&name.as_str()))
             {
-                self.validate_child(&format!("[{name}]"), below, value, before);
+                // Kubernetes writes a key in brackets only in the errors of CEL rules.
+                self.validate_child(name, below, value, before);
             }
         }
         if schema.embedded {

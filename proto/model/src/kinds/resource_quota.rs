@@ -20,6 +20,8 @@ pub const NOT_BEST_EFFORT: &str = "NotBestEffort";
 pub const PRIORITY_CLASS: &str = "PriorityClass";
 /// The scope of pods with inter-pod affinity terms that refer to other namespaces.
 pub const CROSS_NAMESPACE: &str = "CrossNamespacePodAffinity";
+/// The scope that selects PersistentVolumeClaims by VolumeAttributesClass. All other scopes select pods.
+pub const VOLUME_ATTRIBUTES_CLASS: &str = "VolumeAttributesClass";
 /// The string that follows the class name in a per-StorageClass resource name.
 const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
 /// The string that follows the class name in a per-DeviceClass resource name.
@@ -126,12 +128,22 @@ impl QuotaResource {
         }
     }
 
-    /// Whether the resource is counted over non-terminated pods. Quota scopes apply only to such resources.
+    /// Whether the resource is counted over non-terminated pods.
     pub fn is_pod_resource(&self) -> bool {
         matches!(
             self,
             QuotaResource::Pods | QuotaResource::Requests(_) | QuotaResource::Limits(_)
         )
+    }
+
+    fn supports_scope(&self, scope: &str) -> bool {
+        match scope {
+            VOLUME_ATTRIBUTES_CLASS => matches!(
+                self,
+                Self::Objects(Kind::PersistentVolumeClaim) | Self::Storage(_) | Self::Claims(_)
+            ),
+            _ => self.is_pod_resource(),
+        }
     }
 
     /// Whether the amounts are bytes, which are conventionally written with binary suffixes.
@@ -232,8 +244,17 @@ impl KindRules for ResourceQuota {
                 Ok(_) => {}
             }
             let is_best_effort = scopes.iter().any(|one| one.scope_name == BEST_EFFORT);
-            if !scopes.is_empty() && !measure.is_pod_resource() {
-                errors.add_forbidden(path, "cannot be combined with scopes, which apply only to pods");
+            if let Some(scope) = scopes
+                .iter()
+                .find(|scope| !measure.supports_scope(&scope.scope_name))
+            {
+                let message = match scope.scope_name.as_str() {
+                    VOLUME_ATTRIBUTES_CLASS => {
+                        "cannot be combined with a scope that applies only to PersistentVolumeClaims"
+                    }
+                    _ => "cannot be combined with scopes, which apply only to pods",
+                };
+                errors.add_forbidden(path, message);
             } else if is_best_effort && measure != QuotaResource::Pods {
                 errors.add(path, "is always 0 for pods with the scope BestEffort");
             }
@@ -301,7 +322,9 @@ fn validate_scope_expression(errors: &mut Errors, path: &str, scope: &ScopedReso
     if !has_values && !scope.values.is_empty() {
         errors.add_forbidden(format!("{path}.values"), "is allowed only with In and NotIn");
     }
-    if scope.scope_name != PRIORITY_CLASS && scope.operator != "Exists" {
+    if ![PRIORITY_CLASS, VOLUME_ATTRIBUTES_CLASS].contains(&scope.scope_name.as_str())
+        && scope.operator != "Exists"
+    {
         let message = format!("must be Exists for {}", scope.scope_name);
         errors.add(format!("{path}.operator"), message);
     }

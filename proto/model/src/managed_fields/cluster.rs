@@ -161,6 +161,8 @@ fn built_in_creator(live: &Object) -> Option<&'static str> {
         (Kind::Node, _) => Some("kubelet"),
         (Kind::Namespace | Kind::ServiceAccount, _) if meta.name == "default" => Some(CONTROLLERS),
         (Kind::EndpointSlice, Some(Kind::Service)) => Some(CONTROLLERS),
+        // This reference expresses only the retention policy. A user may have created the claim.
+        (Kind::PersistentVolumeClaim, Some(Kind::StatefulSet)) => None,
         (_, owner) => owner.is_some_and(Kind::creates_pods).then_some(CONTROLLERS),
     }
 }

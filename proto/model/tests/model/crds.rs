@@ -131,7 +131,7 @@ fn schema_violations_are_reported_with_their_paths() {
         ),
         (
             json!({ "size": 1, "limits": { "a": 1.5 } }),
-            "spec.limits[a]: must be a whole number or a string, is a number",
+            "spec.limits.a: must be a whole number or a string, is a number",
         ),
         (
             json!({ "size": 1, "template": { "kind": "Pod" } }),

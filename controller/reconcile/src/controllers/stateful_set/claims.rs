@@ -108,7 +108,9 @@ impl StatefulSetSync<'_> {
             kind: kind.as_str().to_owned(),
             name: name.to_owned(),
             uid: uid.to_owned(),
-            ..OwnerReference::default()
+            // Unlike in Kubernetes, a pod is not the controller, because that marks the claim of an ephemeral volume.
+            controller: (kind == Kind::StatefulSet).then_some(true),
+            block_owner_deletion: (kind == Kind::StatefulSet).then_some(true),
         };
         match surplus.filter(|_| with_pod) {
             Some(uid) => vec![owner(Kind::Pod, pod, uid)],

@@ -7,7 +7,7 @@ use model::kinds::dynamic_resources::count_devices;
 use model::kinds::persistent_volume_claim::STORAGE;
 use model::kinds::resource_quota::{
     BEST_EFFORT, CROSS_NAMESPACE, NOT_BEST_EFFORT, NOT_TERMINATING, PRIORITY_CLASS, QuotaResource,
-    TERMINATING,
+    TERMINATING, VOLUME_ATTRIBUTES_CLASS,
 };
 use model::pod_spec::{pod_resources, sidecar};
 use model::{Kind, crd};
@@ -184,16 +184,39 @@ fn matches_scope(scope: &ScopedResourceSelectorRequirement, spec: &PodSpec) -> b
         BEST_EFFORT => is_idle(),
         NOT_BEST_EFFORT => !is_idle(),
         CROSS_NAMESPACE => has_cross_namespace_affinity(spec),
-        PRIORITY_CLASS => {
-            let class = &spec.priority_class_name;
-            match scope.operator.as_str() {
-                "In" => scope.values.contains(class),
-                "NotIn" => !scope.values.contains(class),
-                "DoesNotExist" => class.is_empty(),
-                _ => !class.is_empty(),
-            }
-        }
+        PRIORITY_CLASS => matches_class(scope, &spec.priority_class_name),
         _ => false,
+    }
+}
+
+/// Whether an object is a PersistentVolumeClaim in this scope. While its volume is modified, a claim counts for the old and the new class.
+pub(super) fn matches_claim_scope(scope: &ScopedResourceSelectorRequirement, record: &Record) -> bool {
+    let Some(claim) = claim(record).filter(|_| scope.scope_name == VOLUME_ATTRIBUTES_CLASS) else {
+        return false;
+    };
+    let status = claim.status.as_ref();
+    let pending = status.and_then(|status| status.modify_volume_status.as_ref());
+    let classes = [
+        claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_attributes_class_name.as_deref()),
+        status.and_then(|status| status.current_volume_attributes_class_name.as_deref()),
+        pending.map(|pending| pending.target_volume_attributes_class_name.as_str()),
+    ];
+    let mut classes = classes.into_iter().flatten().filter(|class| !class.is_empty());
+    matches_class(scope, classes.next().unwrap_or_default())
+        || classes.any(|class| matches_class(scope, class))
+}
+
+/// `class` is empty for an object without a class.
+fn matches_class(scope: &ScopedResourceSelectorRequirement, class: &str) -> bool {
+    let is_listed = scope.values.iter().any(|value| value == class);
+    match scope.operator.as_str() {
+        "In" => is_listed,
+        "NotIn" => !is_listed,
+        "DoesNotExist" => class.is_empty(),
+        _ => !class.is_empty(),
     }
 }
 
