@@ -1,9 +1,10 @@
 # The accepted differences. `manual` quotes docs/reference/kubernetes*.md. Each case is a set of regular expressions; see `rules.rs`.
 
 # Resources and discovery
-- manual: These resources do not exist
+- manual: Bulkhead reports the version 1.36
   cases:
-  - {path: '\.resources\[(bindings|componentstatuses)\]$', bulkhead: '^absent$'}
+  - {path: '^\.body\.(minor|emulationMinor)$', request: GET /version, bulkhead: '^"36"$'}
+  - {path: '^\.body\.minCompatibilityMinor$', request: GET /version, bulkhead: '^"35"$'}
 - manual: The kubelet's API, except for its [metrics]
   cases:
   - {path: '\.resources\[nodes(/proxy|\]\.subresources\[proxy)\]\.verbs$', bulkhead: '^\["get"\]$'}
@@ -25,9 +26,9 @@
 - manual: IPv6 or dual-stack pods and Services
   cases:
   - {path: '^\.causes$', request: IPv6}
-- manual: Bulkhead rejects an unsupported field with an error that names the field
+- manual: An unsupported field of a built-in kind is rejected
   cases:
-  - {path: '^\.code$', bulkhead: '^422 .*spec\.(managedBy|parameters|metrics\[0\]\.external): .*not supported'}
+  - {path: '^\.code$', bulkhead: '^422 .*spec\.strategy: .*not supported'}
 - manual: So is an unknown field, even with `fieldValidation=Warn` or `Ignore`
   cases:
   - {path: '^\.code$', bulkhead: '^400 .*unknown field "surplus"', kubernetes: '^201'}
@@ -134,14 +135,14 @@
 - manual: Status fields that Bulkhead itself writes have no entry in `managedFields`
   cases:
   - {path: '\.managedFields\.\(kube-apiserver,Update,status,', bulkhead: '^absent$'}
-- manual: PersistentVolumeClaims, PersistentVolumes and CRDs have no protection finalizer
+# In Kubernetes, a controller adds the finalizer again.
+- manual: Removing a storage object's protection finalizer has no effect
   cases:
-  - {path: '\.metadata\.finalizers$', bulkhead: '^absent$', kubernetes: '^\["(kubernetes\.io/pvc?-protection|customresourcecleanup[^"]*)"\]$'}
-- manual: VolumeAttributesClasses have no deletion protection
+  - {path: '\.metadata\.finalizers$', bulkhead: '^\["kubernetes\.io/(pvc?|vac)-protection"\]$', kubernetes: '^absent$'}
+  - {path: '^\.hasNewVersion$', request: '"PUT \S*/volumeattributesclasses/', bulkhead: '^false$'}
+- manual: CRDs have no protection finalizer
   cases:
-  - {path: '\.metadata\.finalizers$', bulkhead: '^absent$', kubernetes: '^\["kubernetes\.io/vac-protection"\]$'}
-  - {path: '\.metadata\.deletion\w+$', request: 'DELETE \S*/volumeattributesclasses', bulkhead: '^absent$', diverges: true}
-  - {path: '^\.events\[\d+\]\.(type|object\.metadata\.deletion\w+)$', request: 'WATCH \S*/volumeattributesclasses', bulkhead: '^("DELETED"|absent)$'}
+  - {path: '\.metadata\.finalizers$', bulkhead: '^absent$', kubernetes: '^\["customresourcecleanup[^"]*"\]$'}
 - manual: Some fields have different field managers than in Kubernetes
   cases:
   # The creator of a claim also owns the one of these two fields that it did not write.

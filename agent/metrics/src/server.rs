@@ -119,7 +119,8 @@ async fn respond(
     certificate: Vec<u8>,
     agent: &mut UnixStream,
 ) -> io::Result<http::Response<Full<Bytes>>> {
-    let response = if head.method == Method::GET {
+    // hyper omits the body of a response to HEAD.
+    let response = if [Method::GET, Method::HEAD].contains(&head.method) {
         let target = head.uri.path_and_query().map_or("", |target| target.as_str());
         let request = Request {
             target: target.to_owned(),
@@ -129,7 +130,7 @@ async fn respond(
         protocol::send(agent, request).await?;
         frame::receive(agent, RESPONSE_BYTES_MAX).await?
     } else {
-        Response::error(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed")
+        Response::error(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed")
     };
     let mut builder = http::Response::builder()
         .status(u16::try_from(response.status).map_err(io::Error::other)?)

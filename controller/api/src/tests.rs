@@ -2,6 +2,7 @@
 
 mod crd;
 mod creation_order;
+mod generated_resources;
 mod lease;
 mod operator_writes;
 mod pod_security;

@@ -265,6 +265,15 @@ fn legacy_resource_list(version: &str) -> Value {
             "kind": review.kind, "verbs": ["create"],
         }));
     }
+    if version == "v1" {
+        resources.push(json!({
+            "name": "bindings", "singularName": "binding", "namespaced": true, "kind": "Binding", "verbs": ["create"],
+        }));
+        resources.push(json!({
+            "name": "componentstatuses", "singularName": "componentstatus", "namespaced": false, "kind": "ComponentStatus",
+            "verbs": ["get", "list"], "shortNames": ["cs"],
+        }));
+    }
     for (kind, metrics_kind) in metrics_kinds(version) {
         resources.push(json!({
             "name": kind.plural(), "singularName": "", "namespaced": kind.namespaced(), "kind": metrics_kind,

@@ -10,6 +10,7 @@
 mod admission_report;
 mod aggregation;
 mod body;
+mod component_status;
 mod context;
 mod convert;
 mod crd;
@@ -81,7 +82,7 @@ pub use response::to_autoscaling_v1;
 /// The Kubernetes version that this API reports: the one whose manifests it supports. kubectl warns about a skew of more than one minor
 /// version. The product name follows a plus, because Helm treats a suffix after a minus as a pre-release.
 const VERSION: &str = model::client_view::KUBERNETES_VERSION;
-const MINOR: &str = "34";
+const MINOR: &str = "36";
 
 /// An in-process channel to the cluster's gRPC API, including that API's authentication and request limits.
 pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
@@ -253,6 +254,15 @@ impl KubeEndpoint {
                         let process = self.process_metrics.as_ref();
                         self.request_metrics.serve(&call, process, &who.name).await
                     }
+                    Route::Bindings { namespace } => {
+                        require_method(&Method::POST, request.method())?;
+                        let body = body::read(request, self.process.start_charge(&who.name)).await?;
+                        subresource::binding::create_in_namespace(&call, namespace, &body).await
+                    }
+                    Route::ComponentStatuses { name } => {
+                        require_method(&Method::GET, request.method())?;
+                        component_status::serve(&call, name, &who.name, self.process.ready()).await
+                    }
                     Route::Review { review, namespace } => {
                         require_method(&Method::POST, request.method())?;
                         let body = body::read(request, self.process.start_charge(&who.name)).await?;
@@ -285,7 +295,7 @@ impl KubeEndpoint {
                 StatusCode::OK,
                 &json!({
                     "major": "1", "minor": MINOR, "gitVersion": VERSION, "gitCommit": "", "gitTreeState": "clean",
-                    "emulationMajor": "1", "emulationMinor": MINOR, "minCompatibilityMajor": "1", "minCompatibilityMinor": "33",
+                    "emulationMajor": "1", "emulationMinor": MINOR, "minCompatibilityMajor": "1", "minCompatibilityMinor": "35",
                     "buildDate": "1970-01-01T00:00:00Z", "goVersion": "", "compiler": "rustc",
                     "platform": format!("linux/{}", base::ARCHITECTURE),
                 }),

@@ -134,22 +134,15 @@ fn sum(containers: &[ContainerUsage]) -> ContainerUsage {
 
 /// Formats the metrics as a table, for `kubectl get pods.metrics.k8s.io`.
 fn table(measured: &[Measured], items: &[Value]) -> Value {
-    let columns = ["Name", "CPU", "Memory", "Window"].map(|name| {
-        let format = if name == "Name" { "name" } else { "" };
-        json!({ "name": name, "type": "string", "format": format, "description": "", "priority": 0 })
-    });
     let rows = measured.iter().zip(items).map(|(measured, item)| {
         let used = sum(&measured.containers);
         let (cpu, memory) = (
             format!("{}m", used.cpu.div_ceil(1000)),
             format!("{}Mi", used.memory >> 20),
         );
-        json!({ "cells": [measured.name, cpu, memory, WINDOW], "object": response::partial_object_metadata(item) })
+        (json!([measured.name, cpu, memory, WINDOW]), item)
     });
-    json!({
-        "kind": "Table", "apiVersion": response::META_API_VERSION, "metadata": {},
-        "columnDefinitions": columns, "rows": rows.collect::<Vec<_>>(),
-    })
+    response::string_table(&["Name", "CPU", "Memory", "Window"], rows)
 }
 
 #[cfg(test)]

@@ -41,6 +41,14 @@ pub(crate) enum Route {
     /// The OpenAPI 3 document of a group version.
     OpenApiV3(String),
     Objects(Target),
+    /// The predecessor of the subresource `pods/binding`.
+    Bindings {
+        namespace: String,
+    },
+    /// The health of one component, or of all if the name is empty.
+    ComponentStatuses {
+        name: String,
+    },
     /// Resource usage of pods or nodes.
     Metrics(MetricsTarget),
     /// An authentication or authorization review.
@@ -122,6 +130,12 @@ impl Route {
             ["openapi", "v3", "api", version] => Self::OpenApiV3(version.to_string()),
             ["openapi", "v3", "apis", group, version] => Self::OpenApiV3(format!("{group}/{version}")),
             ["apis", group] => Self::Group(group.to_string()),
+            ["api", "v1", "namespaces", namespace, "bindings"] if !namespace.is_empty() => Self::Bindings {
+                namespace: namespace.to_string(),
+            },
+            ["api", "v1", "componentstatuses", name @ ..] if name.len() <= 1 => {
+                Self::ComponentStatuses { name: name.concat() }
+            }
             ["api", version, rest @ ..] => Self::parse_resource_path(version.to_string(), rest)?,
             ["apis", group, version, rest @ ..] => {
                 Self::parse_resource_path(format!("{group}/{version}"), rest)?

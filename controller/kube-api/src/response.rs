@@ -319,6 +319,20 @@ pub(crate) fn with_body(code: StatusCode, media_type: &'static str, body: Body) 
     response
 }
 
+/// Builds the Table of a resource that is not stored. Each row has its cells, which are strings, and its object.
+pub(crate) fn string_table<'a>(columns: &[&str], rows: impl Iterator<Item = (Value, &'a Value)>) -> Value {
+    let columns = columns.iter().map(|name| {
+        let format = if *name == "Name" { "name" } else { "" };
+        json!({ "name": name, "type": "string", "format": format, "description": "", "priority": 0 })
+    });
+    let rows =
+        rows.map(|(cells, object)| json!({ "cells": cells, "object": partial_object_metadata(object) }));
+    json!({
+        "kind": "Table", "apiVersion": META_API_VERSION, "metadata": {},
+        "columnDefinitions": Vec::from_iter(columns), "rows": Vec::from_iter(rows),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use model::{patch, read};

@@ -1,6 +1,6 @@
 //! The subresources of built-in kinds, such as `scale`, `log` and `eviction`: their table and their handlers.
 
-mod binding;
+pub(crate) mod binding;
 mod status;
 
 use std::sync::Arc;

@@ -18,7 +18,7 @@ pub(crate) fn other(kind: Kind) -> Option<&'static str> {
     }
 }
 
-/// Whether Kubernetes 1.34 serves the kind only as `v1beta1`, which has the same fields as the later `v1`.
+/// Whether the kind is also served as `v1beta1`, its version before Kubernetes 1.36, which has the same fields as `v1`.
 pub(crate) fn is_beta_in_kubernetes(kind: Kind) -> bool {
     matches!(
         kind,

@@ -7,6 +7,7 @@ mod certificates;
 mod challenges;
 pub mod endpoints;
 mod ingress;
+pub mod node_leases;
 pub(crate) mod policies;
 pub(crate) mod selectors;
 pub mod slices;

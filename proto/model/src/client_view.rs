@@ -43,7 +43,7 @@ use crate::write::{Audience, Document};
 use crate::{Kind, object};
 
 /// The Kubernetes version that the API and the nodes report.
-pub const KUBERNETES_VERSION: &str = concat!("v1.34.0+bulkhead.", env!("CARGO_PKG_VERSION"));
+pub const KUBERNETES_VERSION: &str = concat!("v1.36.0+bulkhead.", env!("CARGO_PKG_VERSION"));
 /// The `containerRuntimeVersion` of nodes. Kubernetes reports values such as `containerd://2.1.0`.
 pub const RUNTIME_VERSION: &str = concat!("bulkhead://", env!("CARGO_PKG_VERSION"));
 

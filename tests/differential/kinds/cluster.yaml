@@ -41,6 +41,7 @@
   - {spec: {renewTime: '2020-01-01T00:00:00.000001Z'}}
   creates:
   - {spec: {leaseDurationSeconds: 0}}
+  - {spec: {strategy: OldestEmulationVersion}}
 
 - collection: /apis/scheduling.k8s.io/v1/priorityclasses
   object: {apiVersion: scheduling.k8s.io/v1, kind: PriorityClass, metadata: {name: $ns}, value: 0}

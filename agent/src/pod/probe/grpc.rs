@@ -15,7 +15,7 @@ use tonic_prost::ProstCodec;
 
 use super::attempt::{ProbeOutcome, classify_connect_error, timeout_message};
 
-const PROBE_USER_AGENT: &str = "kube-probe/1.34 bulkhead-probe";
+const PROBE_USER_AGENT: &str = "kube-probe/1.36 bulkhead-probe";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 /// The status of a healthy server; an index into `STATUSES`.
 const SERVING: i32 = 1;

@@ -35,7 +35,7 @@ const BODY_BYTES_MAX: usize = 10 << 10;
 /// The maximum number of header lines in a response; more is an error.
 const HEADERS_MAX: usize = 1_000;
 /// The `User-Agent` of probes. Servers recognize probes by the prefix `kube-probe/`, and exempt them from authentication and redirects.
-const PROBE_USER_AGENT: HeaderValue = HeaderValue::from_static("kube-probe/1.34 bulkhead-probe");
+const PROBE_USER_AGENT: HeaderValue = HeaderValue::from_static("kube-probe/1.36 bulkhead-probe");
 
 /// A response whose body has not been read yet.
 pub(super) struct PendingResponse {

@@ -4,6 +4,7 @@ use model::validate::{Cause, FieldError};
 use model::{Kind, client_view, object};
 use proto::v1::{Namespace, Object};
 use rpc::apply_mode::ApplyMode;
+use state::node_view::node_leases;
 use state::node_view::slices::{SliceGenerator, is_generated_kind};
 
 use super::{Admission, PreparedItem};
@@ -50,8 +51,14 @@ impl Admission<'_> {
             controllers: &[],
         };
         let is_generated = is_generated_kind(kind) && generator.get(kind, &object::key(object)).is_some();
+        let meta = object::meta(object);
+        let is_node_lease = kind == Kind::Lease
+            && meta.namespace == node_leases::NAMESPACE
+            && self.state.node(&meta.name).is_some();
         let (path, reason, problem) = match mode {
-            ApplyMode::Create if is_generated => ("metadata.name", Reason::AlreadyExists, "exists already"),
+            ApplyMode::Create if is_generated || is_node_lease => {
+                ("metadata.name", Reason::AlreadyExists, "exists already")
+            }
             // Kubernetes reads the object before it validates an update.
             ApplyMode::Replace if !is_generated => ("", Reason::NotFound, "does not exist"),
             _ => return false,

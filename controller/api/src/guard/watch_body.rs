@@ -59,7 +59,7 @@ pub(crate) enum EventContent {
     /// An object that existed when the watch began.
     Listed(StoredObject),
     ListedEvent(Arc<Object>),
-    /// A generated EndpointSlice or Endpoints object, and its `resourceVersion`.
+    /// A generated EndpointSlice, Endpoints object or Lease, and its `resourceVersion`.
     Generated(ChangeType, Arc<Object>, u64),
 }
 

@@ -15,6 +15,7 @@ use proto::state::v1::Key;
 use proto::v1::Object;
 use rpc::load::{self, Quota, Share};
 use rpc::v1::{GetRequest, ListRequest, ListResponse, Refusal, Refusals, WhyResponse};
+use state::node_view::node_leases::{self, LeaseGenerator};
 use state::node_view::slices::{self, PodCache, SliceGenerator};
 use state::rbac::RbacUser;
 use state::{NameFilter, State, StoredObject};
@@ -74,7 +75,7 @@ impl ListSnapshot {
     /// Counts the objects after a key, for a filter without selectors. None: the kind's objects are generated, so counting is expensive.
     fn count(&self, filter: &Filter, after: &Key) -> Option<usize> {
         match self {
-            Self::State(..) if slices::is_generated_kind(filter.kind) => None,
+            Self::State(..) if has_generated_objects(filter) => None,
             Self::State(state, _) => Some(state.select(filter.scope(), Some(after)).count()),
             Self::Events(events, _) => {
                 let later = events_after(events, Some(after)).iter();
@@ -91,7 +92,7 @@ impl ListSnapshot {
         limit: usize,
     ) -> Option<(Vec<PageItem>, Option<Key>)> {
         let state = match self {
-            Self::State(state, _) if !slices::is_generated_kind(filter.kind) => state,
+            Self::State(state, _) if !has_generated_objects(filter) => state,
             Self::State(..) | Self::Events(..) => return None,
         };
         let selected = state.select(filter.scope(), after);
@@ -123,6 +124,11 @@ impl ListSnapshot {
                 );
                 page(objects.filter(|object| filter.matches(object)), limit)
             }
+            Self::State(state, _) if node_leases::is_in_scope(filter.scope()) => {
+                let now_ms = clock::now_ms();
+                let leases = LeaseGenerator { state, now_ms }.select(filter.scope(), after);
+                page(leases.filter(|lease| filter.matches(lease)), limit)
+            }
             Self::State(state, _) => {
                 let wanted = state
                     .select(filter.scope(), after)
@@ -137,6 +143,10 @@ impl ListSnapshot {
             }
         }
     }
+}
+
+fn has_generated_objects(filter: &Filter) -> bool {
+    slices::is_generated_kind(filter.kind) || node_leases::is_in_scope(filter.scope())
 }
 
 fn events_after<'a>(events: &'a [Arc<Object>], after: Option<&Key>) -> &'a [Arc<Object>] {
@@ -434,6 +444,10 @@ impl Service {
 
     /// Returns the stored or generated object with this key.
     fn look_up(&self, state: &State, kind: Kind, key: &Key) -> Option<Object> {
+        if kind == Kind::Lease {
+            let now_ms = clock::now_ms();
+            return LeaseGenerator { state, now_ms }.get(key);
+        }
         if !slices::is_generated_kind(kind) {
             return state.get(key);
         }

@@ -1,5 +1,7 @@
 //! The `Watch` call: existing objects first, then changes. Each watch pulls from the ring of recent changes as its client reads.
 
+mod node_leases;
+
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,6 +21,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status};
 
+use self::node_leases::NodeLeaseWatch;
 use super::conversion::ResponseVersion;
 use super::endpoints_watch::GeneratedWatch;
 use super::read::SNAPSHOT_LIFETIME;
@@ -79,6 +82,8 @@ struct WatchState {
     queue: VecDeque<QueuedEvent>,
     /// Set for EndpointSlices and Endpoints.
     generated: Option<GeneratedWatch>,
+    /// Set if the filter can select the Leases of nodes.
+    node_leases: Option<NodeLeaseWatch>,
     /// The interval between bookmarks.
     bookmark_interval: Duration,
     /// True when this member stops.
@@ -160,7 +165,8 @@ impl Service {
             }
             (false, _) => (None, request.revision),
         };
-        let kind = made.is_none().then_some(filter.kind);
+        let node_leases = NodeLeaseWatch::new(&self.node, &filter);
+        let kind = (made.is_none() && node_leases.is_none()).then_some(filter.kind);
         let watching = WatchState {
             ring: ring.clone(),
             kind,
@@ -171,6 +177,7 @@ impl Service {
             last_sent_revision: revision,
             queue: next,
             generated: made,
+            node_leases,
             bookmark_interval: BOOKMARK_INTERVAL,
             stopped: self.stopped.clone(),
         };
@@ -282,11 +289,20 @@ async fn next_event(
             }
             continue;
         }
+        let renewal = watching.node_leases.as_ref().map(NodeLeaseWatch::next_renewal);
         // Mark the notification as seen before reading the ring, so that any later change wakes this task.
         watching.notifications.borrow_and_update();
         match watching.queue_changes() {
             Err(status) => return Some((Err(status), None)),
             Ok(true) => {}
+            Ok(false) if renewal.is_some_and(|time| time <= Instant::now()) => {
+                if let Some(leases) = &mut watching.node_leases {
+                    watching
+                        .queue
+                        .extend(leases.renew(&watching.filter, watching.revision));
+                }
+                tokio::task::yield_now().await;
+            }
             Ok(false) if mark <= Instant::now() => {
                 mark = Instant::now() + watching.bookmark_interval;
                 if watching.last_sent_revision < watching.revision {
@@ -302,7 +318,7 @@ async fn next_event(
                         return Some((Err(stopping()), None));
                     }
                 }
-                () = tokio::time::sleep_until(mark) => {}
+                () = tokio::time::sleep_until(renewal.map_or(mark, |time| time.min(mark))) => {}
             },
         }
     }
@@ -336,15 +352,19 @@ impl WatchState {
                         "the client did not read the initial events in time: list again",
                     ));
                 };
-                for (count, stored) in (1..).zip(whole.select(self.filter.scope(), after.as_ref())) {
-                    let is_full =
-                        self.filter.matches_stored(&stored) && queue(EventContent::Listed(stored.clone()));
-                    if is_full || count == STEP_ITEMS {
-                        let after = Some(stored.key());
-                        self.listing = Some(InitialObjects::State { state, after, kept });
-                        break;
-                    }
-                }
+                let after = match self.node_leases {
+                    Some(_) => node_leases::queue_initial(&whole, &self.filter, after.as_ref(), queue),
+                    None => (1..)
+                        .zip(whole.select(self.filter.scope(), after.as_ref()))
+                        .find_map(|(count, stored)| {
+                            let is_full = self.filter.matches_stored(&stored)
+                                && queue(EventContent::Listed(stored.clone()));
+                            (is_full || count == STEP_ITEMS).then(|| stored.key())
+                        }),
+                };
+                self.listing = after
+                    .is_some()
+                    .then_some(InitialObjects::State { state, after, kept });
             }
         }
         if self.listing.is_none() {
@@ -362,9 +382,14 @@ impl WatchState {
         self.revision = reached;
         let (mut events, mut bytes) = (Vec::new(), 0);
         let last = changes.iter().position(|change| {
-            if let Some(happened) = event_type(change, |object| self.filter.matches(object)) {
-                let event =
-                    QueuedEvent::new(change.revision, EventContent::Changed(happened, change.clone()));
+            let stored = event_type(change, |object| self.filter.matches(object));
+            let stored = stored.map(|happened| EventContent::Changed(happened, change.clone()));
+            let lease = self
+                .node_leases
+                .as_ref()
+                .and_then(|leases| leases.event(change, &self.filter));
+            for content in stored.into_iter().chain(lease) {
+                let event = QueuedEvent::new(change.revision, content);
                 bytes += event.bytes();
                 events.push((change, event));
             }
@@ -421,6 +446,7 @@ mod tests {
             last_sent_revision: revision,
             queue: VecDeque::new(),
             generated: None,
+            node_leases: None,
             bookmark_interval: Duration::from_millis(1),
             stopped,
         };

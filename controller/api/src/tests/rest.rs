@@ -136,6 +136,13 @@ pub(crate) const FIXED_PATHS: &[(&str, &str, &str, TestUser)] = &[
         r#"{"spec":{"token":"x"}}"#,
         TestUser::ClusterAdmin,
     ),
+    ("GET", "/api/v1/componentstatuses", "", TestUser::ClusterAdmin),
+    (
+        "POST",
+        "/api/v1/namespaces/default/bindings",
+        r#"{"metadata":{"name":"gone"},"target":{"name":"n1"}}"#,
+        TestUser::ClusterAdmin,
+    ),
     ("GET", "/apis/metrics.k8s.io/v1beta1", "", TestUser::Guest),
     (
         "GET",

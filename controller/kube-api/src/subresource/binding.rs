@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use http::{Response, StatusCode};
+use model::Kind;
 use proto::state::v1::Bind;
 use rpc::v1::BindPodRequest;
 use serde_json::{Value, json};
@@ -12,6 +13,27 @@ use crate::context::RequestContext;
 use crate::delete;
 use crate::failure::{self, Failure};
 use crate::path::Target;
+
+/// Serves the older resource `bindings`, for which the body names the pod. It is authorized and admitted as `pods/binding`.
+pub(crate) async fn create_in_namespace(
+    call: &RequestContext,
+    namespace: &str,
+    binding: &Value,
+) -> Result<Response<Body>, Failure> {
+    let name = binding["metadata"]["name"]
+        .as_str()
+        .filter(|name| !name.is_empty());
+    let name = name.ok_or_else(|| failure::invalid("metadata.name: Required value"))?;
+    let pod = Target {
+        kind: Kind::Pod,
+        crd: None,
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        subresource: super::find(Kind::Pod, "binding"),
+        is_older_version: false,
+    };
+    create(call, &pod, binding).await
+}
 
 pub(super) async fn create(
     call: &RequestContext,

@@ -148,6 +148,7 @@ fn port_authorizes_as_the_kubelet_does(cluster: &Cluster, api: &KubeClient, toke
         ),
         ("node-2", "/pods", &as_admin, "404"),
         ("node-2", "/metrics", &["--request", "POST"], "405"),
+        ("node-2", "/metrics", &["--head"], "401"),
     ] {
         assert_eq!(
             status("node-1", node, path, flags),

@@ -163,7 +163,7 @@ fn shared_prefix(name: &str) -> &str {
 }
 
 /// Merges two iterators that are both sorted by `key`.
-fn merge_sorted<T, K: Ord>(
+pub(crate) fn merge_sorted<T, K: Ord>(
     left: impl Iterator<Item = T>,
     right: impl Iterator<Item = T>,
     key: impl Fn(&T) -> K,
