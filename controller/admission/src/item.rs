@@ -356,7 +356,8 @@ impl<'a> Admission<'a> {
         };
         let document = || client_view::to_json(&object);
         self.refusals.extend(invalid_with_values(item, errors, document));
-        let is_current = self.check_server_set_fields(item, &object, live.as_ref());
+        let updated = live.as_ref().filter(|_| mode != ApplyMode::Create);
+        let is_current = self.check_server_set_fields(item, &object, updated);
         self.check_owners(item, &object, live.as_ref(), has_kubernetes_rules);
         if let Some(live) = live
             .as_ref()
