@@ -208,4 +208,14 @@ features! {
     OutOfServiceTaint = 21,
     /// From this level on, a volume whose `claimRef` names a claim matches it regardless of the claim's class and selector.
     PreboundVolumes = 21,
+    /// From this level on, a pod with pod-level resources can be resized.
+    PodLevelResize = 21,
+    /// Agents serve CSI drivers and device plugins.
+    NodePlugins = 21,
+    /// From this level on, a regular container may have its own `restartPolicy`: older agents ignore it.
+    ContainerRestartPolicy = 21,
+    /// From this level on, claims, volumes and VolumeAttributesClasses show their deletion protection as a finalizer.
+    ProtectionFinalizers = 21,
+    /// The level of a Service's `service-proxy-name` label and of its topology mode `Auto`.
+    ServiceRouting = 21,
 }

@@ -1,5 +1,6 @@
 //! CSI volumes from provisioning to failover, with a driver and sidecars that run in the test's process.
 
+mod backups;
 mod driver;
 mod fixture;
 mod pods;

@@ -271,6 +271,10 @@ impl Reconciler {
                 self.pending.pod_moved(|| ClassKey::for_pod(key, pod));
                 if pod.template.has_claims {
                     self.triggers.csi.record_pod(key, pod);
+                    let spec = pod.template.spec();
+                    if spec.is_some_and(model::kinds::volume_operations::mount_pod::is_mount_pod) {
+                        self.pending.claims_changed(); // it excludes the claim's pods from all nodes
+                    }
                 }
             }
         }

@@ -6,11 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use agent_devices::{Edits, NVIDIA_VARIABLE, PLUGIN_DIR};
-use agent_plugin::KubeletDir;
+use agent_devices::{Edits, NVIDIA_VARIABLE};
 use model::kinds::runtime_class::RESOLVED_NVIDIA;
 use oci_spec::runtime::{Root, Spec};
-use proto::v1::volume::Source;
 use proto::v1::{Container, PodSpec};
 use runtime::spec::SPEC_VERSION;
 
@@ -18,7 +16,7 @@ use super::{BuildError, RunBuilder};
 use crate::host::durable;
 use crate::pod::files::{self, FileError};
 use crate::pod::oci::env::Environment;
-use crate::pod::oci::security;
+use crate::pod::oci::{security, selinux};
 use crate::pod::volume::PodVolumes;
 
 /// The annotation of a stored specification with the ids of its devices, as JSON. `ctl inspect` shows them.
@@ -84,14 +82,7 @@ impl RunBuilder<'_> {
 /// Whether the container's own `NVIDIA_VISIBLE_DEVICES` applies. NVIDIA's plugin and exporters need that to see the GPUs. CUDA images set
 /// it to `all`, so it applies only to a container that can already obtain any device: it is privileged, or it can register a plugin.
 fn may_select_gpus(spec: &PodSpec, container: &Container) -> bool {
-    let plugins = Path::new(KubeletDir::STANDARD).join(PLUGIN_DIR);
-    let mounts_plugins = spec.volumes.iter().any(|volume| {
-        matches!(&volume.source, Some(Source::HostPath(host)) if Path::new(&host.path) == plugins)
-            && container
-                .volume_mounts
-                .iter()
-                .any(|mount| mount.name == volume.name)
-    });
+    let mounts_plugins = selinux::is_device_plugin(spec, container);
     spec.runtime_class_name == RESOLVED_NVIDIA && (mounts_plugins || security::is_privileged(container))
 }
 
