@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Starts the guests of a cluster, and prints their logs. Sourced by the cluster tests and the platform tests.
 vm=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)/vm
-# No step needs NFS or Podman, whose services would double the boot time.
+# Most steps need neither NFS nor Podman, whose services would double the boot time.
 VMLAB_CMDLINE=$(printf 'systemd.mask=%s ' nfs-{server,blkmap}.service nfs-client.target rpcbind.service podman{,-auto-update,-restart}.service)
 export VMLAB_CMDLINE
 
