@@ -421,7 +421,9 @@ async fn policy_denies_a_creation_before_its_name_conflicts() {
         assert_eq!(send_as_admin(&endpoint, "POST", &path, body).await.0, 201);
     }
     for (data, expected) in [(Value::Null, 201), (Value::Null, 409), (json!({ "a": "b" }), 422)] {
-        let body = json!({ "metadata": { "name": "a" }, "data": data });
+        // A creation ignores the uid of an exported object.
+        let meta = json!({ "name": "a", "uid": "00000000-0000-4000-8000-000000000000" });
+        let body = json!({ "metadata": meta, "data": data });
         let (code, response) =
             send_as_admin(&endpoint, "POST", "/api/v1/namespaces/default/configmaps", body).await;
         assert_eq!(code, expected, "{response}");
