@@ -1,8 +1,9 @@
-/* Runs inside a container. Creates, uses and removes message queues, shared memory and semaphores, and opens
- * the audit socket that PAM uses. Exits with 1 at the first failure. */
+/* Runs inside a container. Creates, uses and removes message queues, shared memory and semaphores, opens
+ * the audit socket that PAM uses, and accepts a connection as Go does. Exits with 1 at the first failure. */
 #include <fcntl.h>
 #include <linux/netlink.h>
 #include <mqueue.h>
+#include <netinet/in.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -49,5 +50,14 @@ int main(void) {
 	int messages = msgget(IPC_PRIVATE, IPC_CREAT | 0600);
 	check(messages >= 0 && msgctl(messages, IPC_RMID, NULL) == 0, "msgget");
 	check(socket(AF_NETLINK, SOCK_RAW, NETLINK_AUDIT) >= 0, "audit socket");
+
+	struct sockaddr_in address = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
+	struct sockaddr *name = (struct sockaddr *)&address;
+	socklen_t size = sizeof address;
+	int listener = socket(AF_INET, SOCK_STREAM, IPPROTO_MPTCP), client = socket(AF_INET, SOCK_STREAM, 0);
+	check(bind(listener, name, size) == 0 && listen(listener, 1) == 0 && getsockname(listener, name, &size) == 0, "MPTCP listener");
+	check(connect(client, name, size) == 0 && write(client, "x", 1) == 1, "connect");
+	int accepted = accept(listener, NULL, NULL);
+	check(read(accepted, got, 1) == 1 && write(accepted, got, 1) == 1, "connection of an MPTCP listener");
 	return 0;
 }
