@@ -26,7 +26,11 @@ impl Sandbox<'_> {
     /// Returns the first report of the new node `name`, which copies the node of `template`. A topology label that identifies the copied
     /// node gets the new name, because the new node has none of its local volumes.
     pub(crate) fn copy_csi_drivers(&self, template: &mut ObjectMeta, name: &str) -> Option<CsiReport> {
-        let spec = self.state.find_typed::<CsiNode>("", &template.name)?.spec.as_ref()?;
+        let spec = self
+            .state
+            .find_typed::<CsiNode>("", &template.name)?
+            .spec
+            .as_ref()?;
         let drivers = spec.drivers.iter().map(|driver| {
             let topology = driver.topology_keys.iter().filter_map(|key| {
                 let value = template.labels.get_mut(key)?;
@@ -39,10 +43,19 @@ impl Sandbox<'_> {
                 name: driver.name.clone(),
                 node_id: name.to_owned(),
                 topology: topology.collect(),
-                max_volumes: driver.allocatable.as_ref().and_then(|it| it.count).map_or(0, Into::into),
+                max_volumes: driver
+                    .allocatable
+                    .as_ref()
+                    .and_then(|it| it.count)
+                    .map_or(0, Into::into),
             }
         });
-        Some(CsiReport { node: name.to_owned(), drivers_known: true, drivers: drivers.collect(), ..CsiReport::default() })
+        Some(CsiReport {
+            node: name.to_owned(),
+            drivers_known: true,
+            drivers: drivers.collect(),
+            ..CsiReport::default()
+        })
     }
 
     pub(super) fn run_csi_drivers(&mut self) -> Result<(), SimulationError> {
