@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::Kind;
+use model::{Kind, object};
 
 use crate::REVISION_JUMP;
 use crate::record::Record;
@@ -10,7 +10,7 @@ use crate::store::State;
 
 impl State {
     /// Returns the state from which a recovered cluster starts. No object changes, except for the resourceVersions of bound pods, and
-    /// staged volumes are dropped and unfinished volume operations fail.
+    /// staged volumes are dropped, unfinished volume operations fail, and CSI volumes are [held](crate::kinds::storage::restore_hold).
     ///
     /// Agents and watches may know revisions that only the lost members had, so the revision jumps by [`REVISION_JUMP`]. The jump
     /// also fences the lost members: a controller refuses an agent that knows a later revision than its own.
@@ -18,6 +18,11 @@ impl State {
         self.revision = self.revision.saturating_add(REVISION_JUMP);
         self.forget_staged_volumes();
         self.fail_unfinished_volume_operations();
+        for (key, mut held) in self.objects_with_restore_hold() {
+            self.revision += 1;
+            object::meta_mut(&mut held).resource_version = self.revision.to_string();
+            self.insert(key, Record::Whole(Arc::new(held)));
+        }
         let pods = self.entries(Kind::Pod, None, None);
         let bound: Vec<_> = pods
             .filter_map(|(key, record)| Some((key.clone(), record.pod()?.clone())))

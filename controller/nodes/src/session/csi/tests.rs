@@ -268,6 +268,18 @@ fn staging_needs_a_committed_report_and_an_intact_attachment() {
     write_status(&mut state, object::from(attached));
     assert_eq!(obstacle(&state), "");
 
+    // The lost members may have moved the volume since.
+    state.write(put(parse(
+        "{apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}",
+    )));
+    let mut recovered = TestState::new(0);
+    *recovered = (*state).clone().recovered();
+    assert!(obstacle(&recovered).contains(csi::RESTORE_HOLD_ANNOTATION));
+    let mut namespace = object::from(recovered.namespace("kube-system").unwrap().clone());
+    object::meta_mut(&mut namespace).annotations.clear();
+    recovered.write(put(namespace));
+    assert!(obstacle(&recovered).contains("delete the volume's pods on node a"));
+
     state.write(Op::ReportCsi(report(2, &[])));
     assert!(obstacle(&state).contains("volumesInUse"));
     state.execute_as(

@@ -166,7 +166,13 @@ fn describe_claim(state: &State, node: &str, bound: &BoundClaim<'_>) -> Result<C
         true => Err(format!(
             "the volume is not in the node's volumesInUse, whose names can have {VOLUME_NAMES_BYTES_MAX} bytes in total"
         )),
-        false => check_attachment(state, node, source, view.driver.as_ref()),
+        false => match state
+            .csi_volume(bound.volume)
+            .and_then(|it| state.restore_hold_reason(&it))
+        {
+            Some(reason) => Err(reason),
+            None => check_attachment(state, node, source, view.driver.as_ref()),
+        },
     };
     match access {
         Ok(attachment) => (view.attachment_uid, view.publish_context) = attachment,

@@ -188,6 +188,15 @@ fn node_lists_its_attached_volumes() {
     assert_eq!(status(&world).volumes_attached, []);
 }
 
+fn release_hold(world: &mut World) {
+    let mut namespace = from(world.state.namespace("kube-system").unwrap().clone());
+    object::meta_mut(&mut namespace)
+        .annotations
+        .remove(RESTORE_HOLD_ANNOTATION)
+        .unwrap();
+    world.write(put(namespace));
+}
+
 #[test]
 fn restored_cluster_binds_no_pod_of_a_volume_that_may_have_moved() {
     let backup = World::new(&[VOLUME, CLAIM, &workload("StatefulSet")]).state;
@@ -197,14 +206,6 @@ fn restored_cluster_binds_no_pod_of_a_volume_that_may_have_moved() {
     }
     world.state = crate::restore::restored_into(world.state.clone(), &backup);
     world.change_leader();
-    let release = |world: &mut World| {
-        let mut namespace = from(world.state.namespace("kube-system").unwrap().clone());
-        object::meta_mut(&mut namespace)
-            .annotations
-            .remove(RESTORE_HOLD_ANNOTATION)
-            .unwrap();
-        world.write(put(namespace));
-    };
     let rejection = |world: &mut World| {
         let bind = proto::state::v1::Bind {
             pod: Some(key("Pod", "db-0")),
@@ -214,13 +215,30 @@ fn restored_cluster_binds_no_pod_of_a_volume_that_may_have_moved() {
         expect_rejection(&world.try_write(Op::Bind(bind))).1
     };
     let mut early = world.clone();
-    release(&mut early);
-    assert!(rejection(&mut early).contains("VolumeAttachment from the backup"));
+    release_hold(&mut early);
+    assert!(rejection(&mut early).contains("VolumeAttachment from before the restore"));
 
     world.settle();
     assert_unschedulable(&world, RESTORE_HOLD_ANNOTATION);
     assert!(rejection(&mut world).contains(RESTORE_HOLD_ANNOTATION));
-    release(&mut world);
+    release_hold(&mut world);
     world.settle();
     assert_eq!(world.writers(), ["n1"]);
+}
+
+#[test]
+fn recovered_cluster_keeps_the_writer_and_holds_its_replacement() {
+    let mut world = World::new(&[VOLUME, CLAIM, &workload("StatefulSet")]);
+    world.state = world.state.clone().recovered();
+    world.change_leader();
+    world.settle();
+    assert_eq!(world.writers(), ["n1"]);
+
+    world.write(testkit_state::delete(Kind::Pod, "db-0"));
+    world.settle();
+    assert_unschedulable(&world, RESTORE_HOLD_ANNOTATION);
+    assert!(world.writers().is_empty());
+    release_hold(&mut world);
+    world.settle();
+    assert_eq!(world.writers().len(), 1);
 }

@@ -1,11 +1,12 @@
-//! Keeps pods away from single-node CSI volumes after a cluster restore.
+//! Keeps pods away from single-node CSI volumes after a cluster restore, or the recovery of a lost quorum.
 //!
-//! Since the backup, any volume may have moved, even to a machine that the backup does not list, and the old cluster may still run. No report
-//! of a known node can disprove that, so an operator must release the hold. A restore unbinds all pods, so it suffices to reject bindings.
+//! In the lost history, any volume may have moved, even to a machine that the state does not list, and the old cluster may still run. No report
+//! of a known node can disprove that, so an operator must release the hold. Until then, no pod is bound, and no bound pod gets
+//! the permission to mount. Existing mounts stay.
 
 use model::csi::RESTORE_HOLD_ANNOTATION;
 use model::{Kind, csi, object};
-use proto::v1::{Object, ObjectMeta};
+use proto::v1::{CsiNode, Object, ObjectMeta};
 
 use super::attachments::CsiVolume;
 use crate::key::ObjectKey;
@@ -15,10 +16,11 @@ use crate::store::State;
 const NAMESPACE: &str = "kube-system";
 
 impl State {
-    /// Returns the objects of a backup that get the annotation. A backup without CSI objects has none.
+    /// Returns the objects that get the annotation. A state without CSI objects has none.
     pub(crate) fn objects_with_restore_hold(&self) -> Vec<(ObjectKey, Object)> {
         let all = |kind| self.entries(kind, None, None);
-        let has_driver = all(Kind::CsiDriver).chain(all(Kind::CsiNode)).next().is_some();
+        let mut nodes = all(Kind::CsiNode).filter_map(|(_, it)| it.typed::<CsiNode>()?.spec.as_ref());
+        let has_driver = all(Kind::CsiDriver).next().is_some() || nodes.any(|it| !it.drivers.is_empty());
         if !has_driver
             && !all(Kind::PersistentVolume).any(|(_, it)| it.typed().and_then(csi::source).is_some())
         {
@@ -34,8 +36,8 @@ impl State {
         held.collect()
     }
 
-    /// Returns why no pod of this volume may be bound.
-    pub(crate) fn restore_hold_reason(&self, volume: &CsiVolume) -> Option<String> {
+    /// Returns why no pod of this volume may be bound or mount it.
+    pub fn restore_hold_reason(&self, volume: &CsiVolume) -> Option<String> {
         if !volume.is_single_node() {
             return None;
         }
@@ -45,7 +47,7 @@ impl State {
             .is_some_and(has_restore_hold)
         {
             return Some(format!(
-                "the cluster was restored from a backup, and an old machine may still write to the volume: power off or reboot and rejoin \
+                "the cluster was restored or recovered, and an old machine may still write to the volume: power off or reboot and reconnect \
                  all old nodes, then run `ctl annotate namespace {NAMESPACE} {RESTORE_HOLD_ANNOTATION}-`"
             ));
         }
@@ -57,7 +59,8 @@ impl State {
                 .is_some_and(has_restore_hold)
         })?;
         Some(format!(
-            "its VolumeAttachment from the backup is not detached yet: rejoin node {node}, or power it off and delete that object"
+            "its VolumeAttachment from before the restore or recovery is not detached yet: delete the volume's pods on node {node}; \
+             if that node cannot rejoin, power it off and delete the VolumeAttachment"
         ))
     }
 }
