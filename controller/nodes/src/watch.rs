@@ -52,7 +52,8 @@ pub struct RevisionTooOld {
     oldest: u64,
 }
 
-/// The ring of recent changes; clones share it. A `kind` of `None` in its methods selects all kinds.
+/// The ring of recent changes; clones share it. A `kind` of `None` in its methods selects all kinds. `Lease` also selects the
+/// creation and deletion of Nodes, because each Node has a generated Lease.
 #[derive(Clone)]
 pub struct ChangeRing {
     kept: Arc<Mutex<RingState>>,
@@ -73,6 +74,16 @@ struct Entry {
     /// The kind of the change, stored here because a watch may skip thousands of entries.
     kind: Option<Kind>,
     bytes: usize,
+}
+
+impl Entry {
+    /// Returns the values of `kind` that select this entry.
+    fn selected_by(&self) -> impl Iterator<Item = Option<Kind>> {
+        let affects_lease = self.kind == Some(Kind::Node) && self.change.change_type != ChangeType::Modified;
+        [self.kind, None]
+            .into_iter()
+            .chain(affects_lease.then_some(Some(Kind::Lease)))
+    }
 }
 
 /// The changes of one kind. Changes of other kinds neither wake nor expire its watches.
@@ -135,20 +146,21 @@ impl ChangeRing {
     pub fn push(&self, changes: impl IntoIterator<Item = Change>) {
         let mut ring_state = self.lock();
         for change in changes {
-            let (kind, bytes) = (change.kind(), change.bytes());
-            ring_state.head = change.revision;
-            for kind in [kind, None] {
-                ring_state.kinds.entry(kind).or_default().advance(change.revision);
+            let (kind, bytes, revision) = (change.kind(), change.bytes(), change.revision);
+            let entry = Entry { change, kind, bytes };
+            ring_state.head = revision;
+            for kind in entry.selected_by() {
+                ring_state.kinds.entry(kind).or_default().advance(revision);
             }
             ring_state.bytes += bytes;
-            ring_state.changes.push_back(Entry { change, kind, bytes });
+            ring_state.changes.push_back(entry);
         }
         while ring_state.changes.len() > CHANGES_MAX || ring_state.bytes > BYTES_MAX {
             let Some(oldest) = ring_state.changes.pop_front() else {
                 break;
             };
             ring_state.bytes -= oldest.bytes;
-            for kind in [oldest.kind, None] {
+            for kind in oldest.selected_by() {
                 ring_state.kinds.entry(kind).or_default().evicted = oldest.change.revision;
             }
         }
@@ -188,7 +200,7 @@ impl ChangeRing {
         };
         let newest = track.map_or(0, |track| track.newest).max(revision);
         let next = ring_state.changes.range(behind(revision)..behind(newest));
-        let next = next.filter(|entry| kind.is_none() || entry.kind == kind);
+        let next = next.filter(|entry| entry.selected_by().any(|selector| selector == kind));
         let changes: Vec<_> = next.take(count).map(|entry| entry.change.clone()).collect();
         let reached = match changes.last() {
             Some(last) if changes.len() == count => last.revision,

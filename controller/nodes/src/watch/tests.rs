@@ -77,6 +77,25 @@ fn a_reader_behind_the_oldest_change_lists_again() {
 }
 
 #[test]
+fn lease_watch_sees_added_and_deleted_nodes_and_outlasts_other_changes() {
+    let (ring, leases) = (ChangeRing::new(0), Some(Kind::Lease));
+    let node = object::from(proto::v1::Node::default());
+    let news = ring.subscribe(leases);
+    let last = CHANGES_MAX as u64 + 10;
+    ring.push((1..=last).map(|revision| put(revision, node.clone(), Some(node.clone()))));
+    assert!(!news.has_changed().unwrap());
+    ring.push([
+        put(last + 1, node.clone(), None),
+        put(last + 2, map("a", "red"), None),
+        Change::for_external_delete(last + 3, Arc::new(node)),
+    ]);
+    assert!(news.has_changed().unwrap());
+    let changes = ring.after(0, leases, 10).unwrap().changes;
+    let revisions: Vec<_> = changes.iter().map(|change| change.revision).collect();
+    assert_eq!(revisions, [last + 1, last + 3]);
+}
+
+#[test]
 fn the_ring_is_bounded() {
     let ring = ChangeRing::new(0);
     let many = CHANGES_MAX as u64 + 100;
