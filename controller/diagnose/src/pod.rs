@@ -359,7 +359,7 @@ fn scheduling_hint(message: &str, node: &str) -> String {
         "lower resources.requests, remove other pods, or add a node".to_owned()
     } else if message.starts_with("without the CSI driver") || message.starts_with("with an earlier mount") {
         format!("check that the driver's node plugin is running on {node}")
-    } else if message.starts_with("lack CSIStorageCapacity") {
+    } else if message.starts_with("node(s) did not have enough free storage") {
         "`ctl get csistoragecapacities -A` shows the capacity that the driver reports".to_owned()
     } else if message.starts_with("at the max volume count") {
         "remove other pods with volumes of this driver, or add a node".to_owned()

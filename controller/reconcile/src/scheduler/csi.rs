@@ -102,7 +102,10 @@ impl CsiReservations {
             .as_ref()
             .is_some_and(|topologies| !topologies.iter().any(|(it, _)| it.matches(&node.labels)))
         {
-            return Some(format!("lack CSIStorageCapacity for pvc/{claim}"));
+            // Clients match this wording of kube-scheduler (ErrReasonNotEnoughSpace).
+            return Some(format!(
+                "node(s) did not have enough free storage for pvc/{claim}"
+            ));
         }
         let limit = usize::try_from(registered.allocatable.as_ref()?.count?).unwrap_or(0);
         let reserved = self.0.get(&node.name).map_or(0, BTreeSet::len);

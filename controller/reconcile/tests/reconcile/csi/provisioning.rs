@@ -45,7 +45,7 @@ fn volume_is_provisioned_where_the_driver_has_capacity() {
         &fragmented,
         &csi::pod("a", ""),
     ]);
-    assert_unschedulable(&world, "3 lack CSIStorageCapacity for pvc/data");
+    assert_unschedulable(&world, "3 node(s) did not have enough free storage for pvc/data");
     world.create(&capacity("n3", "capacity: 1Gi"));
     assert_eq!(world.state.selected_node(claim(&world)), Some("n3"));
     // The provisioner finds the storage exhausted, and returns the claim to the scheduler.
