@@ -91,6 +91,27 @@ pub struct Edits {
 }
 
 impl Edits {
+    /// Replaces each bind mount of an allocated device in /dev with a device node, for a pod with a user namespace. The host's node would
+    /// belong to `nobody` there, so the pod could not open it. Intel's GPU plugin provides /dev/dri/by-path through such mounts.
+    pub fn replace_device_mounts(&mut self) {
+        let identity = |node: &DeviceNode| (node.device.typ(), node.device.major(), node.device.minor());
+        let mut aliases = Vec::new();
+        self.mounts.retain(|mount| {
+            let path = mount.destination();
+            let source = mount.source().as_deref().filter(|_| path.starts_with("/dev"));
+            // The runtime reports a source that cannot be read.
+            let host = source.and_then(|source| DeviceNode::from_host(source, path, "").ok());
+            let allocated =
+                host.and_then(|host| self.nodes.iter().rfind(|node| identity(node) == identity(&host)));
+            if let Some(mut alias) = allocated.cloned() {
+                alias.device.set_path(path.clone());
+                aliases.push(alias);
+            }
+            allocated.is_none()
+        });
+        self.nodes.append(&mut aliases);
+    }
+
     /// Idmaps the writable directories, for a pod with a user namespace. New files would otherwise belong to the ids of one pod. Other
     /// mounts stay unmapped, because sockets and driver files are often on file systems that cannot be idmapped.
     pub fn idmap_writable_directories(&mut self) {

@@ -12,6 +12,8 @@ use crate::protocol::ContainerResponse;
 
 /// The variable with which NVIDIA's plugin and images select GPUs for NVIDIA's runtime.
 pub const NVIDIA_VARIABLE: &str = "NVIDIA_VISIBLE_DEVICES";
+/// With `deviceListStrategy=volume-mounts`, this is the variable's value, and the plugin lists the GPUs as mounts in this directory.
+const NVIDIA_LIST_DIR: &str = "/var/run/nvidia-container-devices";
 /// Plugins that predate the field `cdi_devices` list CDI devices in annotations with this prefix.
 const CDI_ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
 
@@ -90,6 +92,14 @@ fn cdi_names(response: &ContainerResponse) -> Vec<String> {
             .map(str::to_owned),
     );
     match response.envs.get(NVIDIA_VARIABLE) {
+        Some(list) if names.is_empty() && list == NVIDIA_LIST_DIR => {
+            let paths = response
+                .mounts
+                .iter()
+                .filter_map(|mount| mount.container_path.rsplit_once('/'));
+            let gpus = paths.filter(|(directory, _)| *directory == NVIDIA_LIST_DIR);
+            gpus.flat_map(|(_, id)| nvidia_names(id)).collect()
+        }
         Some(list) if names.is_empty() => nvidia_names(list).collect(),
         _ => names,
     }

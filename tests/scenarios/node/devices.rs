@@ -90,7 +90,10 @@ fn write_cdi_file(directory: &Path, hook_name: &str, script: &str, timeout: u32)
         "kind": "nvidia.com/gpu",
         "devices": [device("0", &[0]), device("1", &[1]), device("all", &[0, 1])],
         "containerEdits": {
-            "mounts": [{"hostPath": library, "containerPath": "/usr/lib/libgpu.so", "options": ["ro", "bind"]}],
+            "mounts": [
+                {"hostPath": library, "containerPath": "/usr/lib/libgpu.so", "options": ["ro", "bind"]},
+                {"hostPath": directory, "containerPath": "/dev/shm", "options": ["ro", "bind"]},
+            ],
             "hooks": [{"hookName": hook_name, "path": "/bin/sh", "args": ["sh", "-c", script], "timeout": timeout}],
         },
     });
@@ -139,6 +142,11 @@ fn pods_get_only_their_allocated_devices_across_an_agent_restart() {
         run_in(&cluster, "first", "cat /hooked"),
         run_in(&cluster, "first", "cat /proc/self/uid_map")
     );
+    let shm = run_in(&cluster, "first", "grep /dev/shm /proc/mounts");
+    assert!(
+        shm.contains(" ro,"),
+        "the pod's own /dev/shm hides the device's: {shm}"
+    );
     assert!(run_in(&cluster, "first", "touch /x").contains("Read-only"));
     let table = cluster.ctl_ok(&["inspect", "first"]);
     assert!(
@@ -172,7 +180,8 @@ fn pods_get_only_their_allocated_devices_across_an_agent_restart() {
         "{denied}"
     );
 
-    cluster.apply(&pod("second", "", ONE_GPU, SLEEP));
+    let referencing = "test $(NVIDIA_VISIBLE_DEVICES) -ge 0 && exec sleep 600";
+    cluster.apply(&pod("second", "", ONE_GPU, referencing));
     cluster.wait_for_field("pod/second", "/status/conditions/0/reason", "Unschedulable");
     cluster.kill("node-1");
     drop(plugin);

@@ -197,3 +197,50 @@ fn number_of_device_nodes_is_limited() {
     .unwrap_err();
     assert!(error.contains("at most"), "{error}");
 }
+
+fn bind(host: &str, in_container: &str) -> Mount {
+    Mount {
+        container_path: in_container.into(),
+        host_path: host.into(),
+        read_only: true,
+    }
+}
+
+#[test]
+fn mount_of_an_allocated_device_becomes_a_node_with_the_same_access() {
+    let response = ContainerResponse {
+        devices: vec![DeviceSpec {
+            container_path: "/dev/dri/card1".into(),
+            host_path: "/dev/null".into(),
+            permissions: "r".into(),
+        }],
+        mounts: vec![
+            bind("/dev/null", "/dev/dri/by-path/card"),
+            bind("/dev/zero", "/dev/other"),
+        ],
+        ..Default::default()
+    };
+    let mut edits = resolve(&[], response, None).unwrap();
+    edits.replace_device_mounts();
+    let nodes = edits
+        .nodes
+        .iter()
+        .map(|node| format!("{} {}", node.device.path().display(), node.access));
+    assert_eq!(
+        Vec::from_iter(nodes),
+        ["/dev/dri/card1 r", "/dev/dri/by-path/card r"]
+    );
+    assert_eq!(edits.mounts.len(), 1);
+}
+
+#[test]
+fn nvidia_plugin_can_list_gpus_as_mounts() {
+    let directory = "/var/run/nvidia-container-devices";
+    let response = ContainerResponse {
+        envs: [(NVIDIA_VARIABLE.to_owned(), directory.to_owned())].into(),
+        mounts: vec![bind("/dev/null", &format!("{directory}/0"))],
+        ..Default::default()
+    };
+    let nodes = |response| resolve(&[("etc/n.yaml", NVIDIA)], response, None).unwrap().nodes;
+    assert_eq!(nodes(response), nodes(first_gpu()));
+}

@@ -162,7 +162,12 @@ impl RunBuilder<'_> {
             Some(address) => address.to_string(),
             None => host_ip.clone(),
         };
-        let links = ServiceLinks::new(self.pod, self.services);
+        let mut links = ServiceLinks::new(self.pod, self.services);
+        // A device plugin's variables behave like those of Services: `$(NAME)` references them, and `env` and `envFrom` override them
+        // (Kubernetes, pkg/kubelet/kubelet_pods.go, GenerateRunContainerOptions).
+        for (name, value) in self.devices.variables() {
+            links.variables.insert(name.clone(), value.clone());
+        }
         let sources = EnvSources {
             pod: self.pod,
             configs: self.configs,
@@ -192,8 +197,9 @@ impl RunBuilder<'_> {
         fs::create_dir_all(&logs).map_err(files::file_error("create", &logs))?;
 
         let mut mounts = shared_files(self.paths, self.container, &message);
-        mounts.append(&mut devices.mounts);
         mounts.extend(volume_mounts);
+        // These replace the pod's default /dev/shm, as NVIDIA's Multi-Process Service requires.
+        mounts.append(&mut devices.mounts);
         let cwd = self.working_dir();
         if let Some(cwd) = &cwd
             && !mounts.iter().any(|mount| cwd.starts_with(mount.destination()))

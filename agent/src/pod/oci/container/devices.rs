@@ -33,7 +33,7 @@ pub(crate) fn allocated_devices(config: &Spec) -> BTreeMap<String, Vec<String>> 
 }
 
 impl RunBuilder<'_> {
-    /// Returns the edits for the container's devices. This does no I/O for a container without devices.
+    /// Returns the edits for the container's devices, except mounts at the paths of its volumes. This does no I/O for a container without devices.
     pub(super) fn resolve_devices(
         &self,
         volumes: &PodVolumes<'_>,
@@ -45,15 +45,14 @@ impl RunBuilder<'_> {
         let mut edits = self
             .devices
             .resolve(&self.settings.kubelet_dir, &self.settings.cdi_dirs, gpus)?;
-        let variables = self
-            .devices
-            .variables()
-            .filter(|(name, _)| self.container.env.iter().all(|own| own.name != **name));
-        edits
-            .env
-            .splice(..0, variables.map(|(name, value)| format!("{name}={value}")));
+        let own = &self.container.volume_mounts;
+        edits.mounts.retain(|mount| {
+            own.iter()
+                .all(|own| Path::new("/").join(&own.mount_path) != *mount.destination())
+        });
         edits.nodes.extend(volumes.devices(self.container)?);
         if volumes.has_user_namespace {
+            edits.replace_device_mounts();
             edits.idmap_writable_directories();
         }
         Ok(edits)
@@ -69,7 +68,18 @@ impl RunBuilder<'_> {
                 .get_or_insert_default()
                 .insert(IDS_ANNOTATION.to_owned(), ids);
         }
-        if config.hooks().is_some() {
+        if let Some(hooks) = config.hooks() {
+            // The runtime could report only the number of the error.
+            for hook in hooks
+                .create_runtime()
+                .iter()
+                .chain(hooks.create_container())
+                .flatten()
+            {
+                let path = hook.path();
+                path.metadata()
+                    .map_err(files::file_error("find the CDI hook", path))?;
+            }
             let mut root = create_hook_bundle(&self.settings.run_dir.join("hook-bundle"))?;
             check_traversable(root.path())?;
             root.set_readonly(config.root().as_ref().and_then(Root::readonly));
