@@ -13,6 +13,7 @@ use agent::network::{Backend, MTU_MIN, Nat, Underlay};
 use agent::pressure::Thresholds;
 use agent::run::{RunOptions, run};
 use agent::settings::Settings;
+use agent_plugin::KubeletDir;
 use anyhow::Context;
 use clap::error::ContextKind;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -145,9 +146,9 @@ struct RunArgs {
     /// Directory in which `pods` and `containers` show the pod logs to log shippers; the systemd unit sets /var/log [default: --log-dir]
     #[arg(long, env = "BULKHEAD_KUBELET_LOG_DIR")]
     kubelet_log_dir: Option<PathBuf>,
-    /// Directory for CSI drivers and device plugins, which pods see as the hostPath /var/lib/kubelet; change it if a kubelet runs on this machine
-    #[arg(long, env = "BULKHEAD_KUBELET_DIR", default_value = agent_plugin::KubeletDir::STANDARD)]
-    kubelet_dir: PathBuf,
+    /// Directory for CSI drivers and device plugins, which pods see as the hostPath /var/lib/kubelet [default: that path, or DATA_DIR/kubelet beside a kubelet]
+    #[arg(long, env = "BULKHEAD_KUBELET_DIR")]
+    kubelet_dir: Option<PathBuf>,
     /// Directories of Container Device Interface (CDI) files, separated by commas; later ones take precedence
     #[arg(
         long,
@@ -470,13 +471,20 @@ fn run_options(args: RunArgs) -> anyhow::Result<RunOptions> {
         }
     };
     let address = args.node_address.and_then(|address| address.0);
+    let kubelet_dir = match args.kubelet_dir {
+        Some(path) => KubeletDir::new(path),
+        None => KubeletDir::choose(
+            Path::new(KubeletDir::STANDARD),
+            args.directories.data_dir.join("kubelet"),
+        ),
+    };
     let settings = Settings {
         data_dir: args.directories.data_dir,
         config_dir: args.directories.config_dir,
         run_dir: args.run_dir,
         log_dir: args.log_dir,
         kubelet_log_dir: args.kubelet_log_dir,
-        kubelet_dir: agent_plugin::KubeletDir::new(args.kubelet_dir),
+        kubelet_dir,
         cdi_dirs: args.cdi_dirs,
         cgroup_parent: args.cgroup_parent,
         runtime,
@@ -510,7 +518,15 @@ fn run_options(args: RunArgs) -> anyhow::Result<RunOptions> {
 }
 
 async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
+    let is_default = args.kubelet_dir.is_none();
     let options = run_options(args)?;
+    let directory = options.settings.kubelet_dir.path();
+    if is_default && directory != Path::new(KubeletDir::STANDARD) {
+        tracing::warn!(
+            ?directory,
+            "a kubelet has used /var/lib/kubelet, so plugins and hostPath volumes get another directory; --kubelet-dir overrides this"
+        );
+    }
     let mut terminate = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("failed to listen for SIGINT")?;
     let stop = async move {

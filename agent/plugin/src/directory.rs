@@ -2,6 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+/// Files that only a kubelet writes. They also identify a kubelet that is stopped, or that starts after the agent. The second file is in
+/// the standard directory even if the kubelet has another `--root-dir`. The scripts in `deploy` check the same files.
+const KUBELET_FILES: [&str; 2] = ["cpu_manager_state", "device-plugins/kubelet_internal_checkpoint"];
+
 /// The directory that a node shares with its plugins. Manifests hard-code [`Self::STANDARD`], but nodes on one machine each need their
 /// own directory, so the agent translates the paths that it exchanges with pods.
 #[derive(Clone, Debug)]
@@ -14,6 +18,20 @@ impl KubeletDir {
     /// Uses `path` as the directory, without creating it.
     pub fn new(path: PathBuf) -> Self {
         Self(path)
+    }
+
+    /// Chooses `standard`, or `private` if a kubelet has used `standard`. The agent would otherwise take over or reject that kubelet's plugins.
+    ///
+    /// Running plugins and published volumes cannot move, so the agent keeps `private` once it exists, and keeps `standard` while it has
+    /// records of CSI volumes there.
+    pub fn choose(standard: &Path, private: PathBuf) -> Self {
+        let has_kubelet = KUBELET_FILES.iter().any(|name| standard.join(name).exists());
+        let records = standard.join("bulkhead-csi").read_dir();
+        let has_volumes = records.is_ok_and(|mut records| records.next().is_some());
+        match private.exists() || has_kubelet && !has_volumes {
+            true => Self(private),
+            false => Self(standard.to_owned()),
+        }
     }
 
     /// Returns the directory's real path.

@@ -156,3 +156,29 @@ fn only_paths_in_the_kubelet_directory_are_translated() {
         "/var/lib/kubelet/pods"
     );
 }
+
+#[test]
+fn directory_of_a_kubelet_is_avoided_unless_the_agent_has_volumes_there() {
+    for (files, expected) in [
+        (&["standard/device-plugins/kubelet.sock"][..], "standard"),
+        (&["standard/cpu_manager_state"], "private"),
+        (
+            &["standard/device-plugins/kubelet_internal_checkpoint"],
+            "private",
+        ),
+        (
+            &["standard/cpu_manager_state", "standard/bulkhead-csi/a"],
+            "standard",
+        ),
+        (&["private/plugins"], "private"),
+    ] {
+        let temp = tempfile::tempdir().unwrap();
+        let path = |name: &str| temp.path().join(name);
+        for file in files {
+            std::fs::create_dir_all(path(file).parent().unwrap()).unwrap();
+            std::fs::write(path(file), "").unwrap();
+        }
+        let chosen = KubeletDir::choose(&path("standard"), path("private"));
+        assert_eq!(chosen.path(), path(expected), "{files:?}");
+    }
+}
