@@ -227,7 +227,12 @@ impl Diagnoser<'_> {
                 volume.attachment_key(node).name()
             ),
         };
-        if volume.is_attachable() && volume.is_single_node() {
+        if volume.detach_bypasses_driver(node) && volume.is_single_node() {
+            hint.push_str(&format!(
+                ". Automatic failover needs the agents' --watchdog. {DETACH_REVOKES_ACCESS_ANNOTATION} has no effect: the \
+                 VolumeAttachment has no finalizer, so a detach would not call the driver"
+            ));
+        } else if volume.is_attachable() && volume.is_single_node() {
             hint.push_str(&format!(
                 ". If a detach reliably revokes a node's access, annotate csidriver/{} with {DETACH_REVOKES_ACCESS_ANNOTATION}=true for \
                  automatic failover; otherwise run the agents with --watchdog",

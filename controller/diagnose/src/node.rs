@@ -1,5 +1,6 @@
 //! Diagnoses a node from its conditions.
 
+use model::csi::OUT_OF_SERVICE_TAINT;
 use model::status::node_problems::{HOST_DEGRADED, is_problem};
 use proto::v1::Node;
 
@@ -49,6 +50,14 @@ impl Diagnoser<'_> {
                 }
                 _ => {}
             }
+        }
+        let mut taints = node.spec.iter().flat_map(|spec| &spec.taints);
+        if taints.any(|it| it.key == OUT_OF_SERVICE_TAINT) && self.state.is_node_alive(&meta.name) {
+            let message = "it is running, but a taint declares it powered off; if it misses its heartbeats, its volumes can get a second writer";
+            causes.push(
+                cause(Severity::Error, &subject, "OutOfService", message)
+                    .hint(format!("run `ctl taint {subject} {OUT_OF_SERVICE_TAINT}-`")),
+            );
         }
         if node.spec.as_ref().is_some_and(|spec| spec.unschedulable) {
             causes.push(

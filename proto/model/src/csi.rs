@@ -13,6 +13,8 @@ pub const TOPOLOGY_KEYS_ANNOTATION: &str = "bulkhead.io/topology-keys";
 /// A cluster restore sets it on the namespace `kube-system` and on each VolumeAttachment. An operator removes it from the namespace to
 /// declare that no machine of the old cluster uses a volume.
 pub const RESTORE_HOLD_ANNOTATION: &str = "bulkhead.io/restore-hold";
+/// The namespace that gets the [`RESTORE_HOLD_ANNOTATION`]. Its annotations apply to the whole cluster.
+pub const RESTORE_HOLD_NAMESPACE: &str = "kube-system";
 /// On a Node: a JSON object with the node's identifier for each driver.
 pub const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 /// The taint by which an operator declares that a node is powered off.
@@ -41,10 +43,24 @@ pub fn unique_volume_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
-/// Whether only one node may use a volume (Kubernetes, pkg/volume/util, `IsMultiAttachAllowed`).
+/// Whether only one node may use a volume (Kubernetes, pkg/volume/util, `IsMultiAttachAllowed`). Unlike there, `ReadOnlyMany` does not
+/// override `ReadWriteOnce`, because the further nodes could mount the volume for writing.
 pub fn is_single_node(volume: &PersistentVolume) -> bool {
-    let mut modes = volume.spec.iter().flat_map(|spec| &spec.access_modes);
-    !modes.any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+    let has = |mode: &str| {
+        volume
+            .spec
+            .iter()
+            .flat_map(|spec| &spec.access_modes)
+            .any(|it| it == mode)
+    };
+    !has("ReadWriteMany") && (has("ReadWriteOnce") || !has("ReadOnlyMany"))
+}
+
+/// Returns the steps by which an operator releases the hold of a restored or recovered cluster.
+pub fn restore_hold_instructions() -> String {
+    format!(
+        "power off or reboot and reconnect all old nodes, then run `ctl annotate namespace {RESTORE_HOLD_NAMESPACE} {RESTORE_HOLD_ANNOTATION}-`"
+    )
 }
 
 /// Returns the source of a volume if it belongs to a CSI driver.

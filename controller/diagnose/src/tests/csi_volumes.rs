@@ -145,3 +145,13 @@ fn wait_for_a_watchdog_is_explained() {
     cluster.set_node_ready("Unknown", "NodeStatusUnknown", "no heartbeat");
     assert_reason(&cluster, Kind::Pod, "a", "AwaitsFence", "its watchdog");
 }
+
+#[test]
+fn forgotten_out_of_service_taint_is_reported() {
+    let mut cluster = cluster_with_volume();
+    let mut node = cluster.0.node("n1").unwrap().clone();
+    let taint = model::pod_spec::taint::system_taint(model::csi::OUT_OF_SERVICE_TAINT, "NoExecute");
+    node.spec.get_or_insert_default().taints.push(taint);
+    cluster.put(object::from(node));
+    assert_reason(&cluster, Kind::Node, "n1", "OutOfService", "out-of-service-");
+}

@@ -41,7 +41,8 @@ const MANIFESTS: &str = "
 ---
 {apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db, namespace: default},
  spec: {selector: {matchLabels: {app: db}}, template: {metadata: {labels: {app: db}},
-  spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: disk}}], containers: [{name: main, image: 'db:1'}]}}}}
+  spec: {volumes: [{name: data, persistentVolumeClaim: {claimName: disk}}],
+   containers: [{name: main, image: 'db:1', volumeMounts: [{name: data, mountPath: /data}]}]}}}}
 ";
 
 struct Failovers<'a> {

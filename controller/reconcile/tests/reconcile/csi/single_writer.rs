@@ -1,4 +1,5 @@
 //! Random interleavings of late commands, lost nodes, slow agents and a slow attacher never give the disk a second writer.
+//! Neither do the mistakes of an operator that the cluster can detect.
 
 use std::sync::LazyLock;
 
@@ -177,4 +178,65 @@ fn random_events_expose_unchecked_late_attachments() {
             }
         }
     }));
+}
+
+#[test]
+fn read_only_many_beside_read_write_once_permits_no_second_writer() {
+    let volume = VOLUME.replace("ReadWriteOnce", "ReadWriteOnce, ReadOnlyMany");
+    let mut world = World::new(&[&volume, CLAIM, &workload("Deployment")]);
+    world.partition("n1");
+    world.settle();
+    assert_eq!(world.writers(), ["n1"]);
+}
+
+#[test]
+fn attachment_without_a_finalizer_is_not_revocable() {
+    let mut world = World::new(&[REVOKING_DRIVER, VOLUME, CLAIM, &workload("StatefulSet")]);
+    let mut attachment = csi::attachment(&world.state, "n1").unwrap();
+    attachment.metadata.as_mut().unwrap().finalizers.clear();
+    world.write(csi::write_status(from(attachment)));
+    world.partition("n1");
+    (0..120).for_each(|_| world.run_leader());
+    assert_eq!(world.pod_nodes(), ["n1"]);
+    world.force_delete("db-0");
+    (0..120).for_each(|_| world.run_leader());
+    assert_eq!(world.attached_nodes(), ["n1"]);
+}
+
+#[test]
+fn deleted_attachment_does_not_move_the_volume_of_an_init_container() {
+    let mut world = World::new(&[VOLUME, CLAIM]);
+    world.write(put(parse(&pod_on("b", "n2"))));
+    (0..10).for_each(|_| world.run_leader());
+    world.write(Op::ReportCsi(csi::report(&world.state, "n2", &["handle"])));
+    let status = proto::v1::PodStatus {
+        phase: "Pending".to_owned(),
+        conditions: vec![condition("Isolated", "True")],
+        ..Default::default()
+    };
+    assert_applied(&world.apply(&report_by_uid(world.now, &uid("b"), "n2", Some(status), false)));
+    world.write(put(parse(&pod_on("a", "n1"))));
+    (0..10).for_each(|_| world.run_leader());
+    delete_attachment(&mut world, "n2");
+    (0..10).for_each(|_| world.run_leader());
+    assert_eq!(world.attached_nodes(), ["n2"]);
+}
+
+#[test]
+fn pod_on_a_revoked_node_never_resumes_after_another_writer() {
+    let mut world = World::new(&[
+        REVOKING_DRIVER,
+        VOLUME,
+        CLAIM,
+        &pod_on("a", "n1"),
+        &pod_on("b", "n2"),
+    ]);
+    world.partition("n1");
+    world.settle();
+    delete_attachment(&mut world, "n1");
+    world.settle();
+    world.force_delete("b");
+    world.restore("n1");
+    world.settle();
+    assert_eq!((world.writers(), world.is_corrupt), (vec!["n1"], false));
 }

@@ -7,7 +7,12 @@ use super::*;
 
 /// Returns a cluster whose node n1 has the volume, has made an edited promise, and has just sent its last heartbeat.
 fn lose_node(kind: &str, edit: impl FnOnce(&mut CsiReport)) -> World {
-    let mut world = World::new(&[VOLUME, CLAIM, &workload(kind)]);
+    let mounting = workload(kind).replace("image:", "volumeMounts: [{name: v, mountPath: /data}], image:");
+    lose_node_with(&mounting, edit)
+}
+
+fn lose_node_with(workload: &str, edit: impl FnOnce(&mut CsiReport)) -> World {
+    let mut world = World::new(&[VOLUME, CLAIM, workload]);
     let mut report = csi::watchdog_report(&world.state, "n1", &["another", "handle"]);
     edit(&mut report);
     world.write(Op::ReportCsi(report));
@@ -80,4 +85,17 @@ fn new_promise_ends_the_verdict() {
         &["handle"],
     )));
     assert!(!has_verdict(&world));
+}
+
+#[test]
+fn reset_does_not_fence_a_pod_that_only_lists_the_volume() {
+    for (kind, node) in [("StatefulSet", "n1"), ("Deployment", "n2")] {
+        let mut world = lose_node_with(&workload(kind), |_| {});
+        world.settle();
+        assert_eq!(
+            (has_verdict(&world), world.pod_nodes()),
+            (true, vec![node]),
+            "{kind}"
+        );
+    }
 }

@@ -152,7 +152,19 @@ impl<'a> CsiVolume<'a> {
         if self.has_watchdog(node) && self.state.node(node).is_some_and(is_reset) {
             return Some(FenceProof::Watchdog);
         }
-        (self.is_revocable() && !self.state.is_node_alive(node)).then_some(FenceProof::RevokingDriver)
+        (self.can_revoke(node) && !self.state.is_node_alive(node)).then_some(FenceProof::RevokingDriver)
+    }
+
+    /// Whether the driver would not be called for a detach, because the attacher has completed the attachment without a finalizer.
+    /// kubernetes-csi/external-attacher does that for a driver without ControllerPublishVolume (its "trivial handler").
+    pub fn detach_bypasses_driver(&self, node: &str) -> bool {
+        self.attachment(node).is_some_and(|it| {
+            it.status.as_ref().is_some_and(|status| status.attached)
+                && it
+                    .metadata
+                    .as_ref()
+                    .is_some_and(|meta| meta.finalizers.is_empty())
+        })
     }
 
     /// Returns the nodes that still report the volume after its detach has begun. A new attachment would let the stale file system of such
@@ -185,23 +197,42 @@ impl<'a> CsiVolume<'a> {
             return Some(AttachBlocker::AttachedTo(other));
         }
         // A user has deleted the VolumeAttachment of such a node, or a cluster restore has lost it.
-        let has_running_pod = |other: &str| {
+        let has_started_pod = |other: &str| {
             self.pods()
                 .iter()
-                .any(|(_, pod)| pod.node == other && pod.status.decoded().phase == "Running")
+                .any(|(_, pod)| pod.node == other && has_started(pod))
         };
         self.reporting_nodes()
-            .filter(|other| *other != node && self.fence_proof(other).is_none())
-            .find(|other| stale.contains(other) || has_running_pod(other))
+            .filter(|other| *other != node)
+            .find(|other| match self.fence_proof(other) {
+                None => stale.contains(other) || has_started_pod(other),
+                // The pod would get a new attachment when its node returns, and its old mount would then overwrite newer data.
+                Some(FenceProof::RevokingDriver) => has_started_pod(other),
+                Some(FenceProof::OutOfService | FenceProof::Watchdog) => false,
+            })
             .map(AttachBlocker::MountedOn)
+    }
+
+    /// Whether a node's VolumeAttachment is incomplete, and the CSIDriver no longer requires one. Such a driver usually has no attacher.
+    /// Kubernetes also detaches a complete one (findAndRemoveDeletedPods), but a mounted file system may depend on that.
+    pub fn has_obsolete_attachment(&self, node: &str) -> bool {
+        let is_incomplete = |it: &VolumeAttachment| it.status.as_ref().is_none_or(|status| !status.attached);
+        !self.is_attachable() && self.attachment(node).is_some_and(is_incomplete)
     }
 
     /// Returns why the VolumeAttachment of a node must stay.
     pub fn detach_blocker(&self, node: &str) -> Option<DetachBlocker<'a>> {
+        if self.has_obsolete_attachment(node) {
+            return None;
+        }
         if let Some((key, _)) = self.pods().into_iter().find(|(_, pod)| pod.node == node) {
             return Some(DetachBlocker::Pod(key));
         }
         (self.may_be_mounted(node) && self.fence_proof(node).is_none()).then_some(DetachBlocker::Mounted)
+    }
+
+    fn can_revoke(&self, node: &str) -> bool {
+        self.is_revocable() && !self.detach_bypasses_driver(node)
     }
 
     /// A volume for many nodes is attached elsewhere without a detach, so a revocation would come too late to be a proof.
@@ -309,16 +340,17 @@ impl State {
             return Failover::Unaffected;
         };
         let (mut has_revocable, mut covers_all_claims) = (false, true);
-        let (mut has_watchdog, mut needs_watchdog) = (false, false);
+        let (mut mounts_covered_volume, mut needs_watchdog) = (false, false);
         for name in super::lasting_claim_names(spec, key.name()) {
             let claim = ObjectKey::new(Kind::PersistentVolumeClaim, key.namespace(), &name);
             match self.csi_volume_of_claim(&claim).filter(CsiVolume::is_single_node) {
-                Some(volume) if volume.is_revocable() => {
+                Some(volume) if volume.can_revoke(&pod.node) => {
                     has_revocable = true;
-                    has_watchdog |= volume.has_watchdog(&pod.node);
+                    mounts_covered_volume |= volume.has_watchdog(&pod.node) && mounts_claim(spec, key, &name);
                 }
                 Some(volume) if volume.has_watchdog(&pod.node) => {
-                    (has_watchdog, needs_watchdog) = (true, true)
+                    needs_watchdog = true;
+                    mounts_covered_volume |= mounts_claim(spec, key, &name);
                 }
                 // Without an attachment, nothing would stop a node that returns and mounts the volume before the pod's removal.
                 Some(volume) if !volume.is_attachable() || volume.may_be_mounted(&pod.node) => {
@@ -327,10 +359,12 @@ impl State {
                 Some(_) | None => covers_all_claims = false,
             }
         }
-        if has_watchdog && self.node(&pod.node).is_some_and(is_reset) {
+        let has_reset = self.node(&pod.node).is_some_and(is_reset);
+        // A pod that only lists a covered volume restarts from the ledger after the reset.
+        if mounts_covered_volume && has_reset {
             return Failover::Reset;
         }
-        if needs_watchdog {
+        if needs_watchdog && !has_reset {
             return Failover::AwaitsReset;
         }
         match has_revocable {
@@ -367,4 +401,27 @@ pub fn is_detaching(attachment: &VolumeAttachment) -> bool {
 /// Returns a node's `status.volumesInUse`.
 pub fn volumes_in_use(node: &Node) -> &[String] {
     node.status.as_ref().map_or(&[], |status| &status.volumes_in_use)
+}
+
+/// Whether a pod has a sandbox or a container, both of which follow its mounts. The phase is still Pending while init containers write.
+fn has_started(pod: &PodRecord) -> bool {
+    let status = pod.status.decoded();
+    let has_own_address = !status.pod_ip.is_empty() && status.pod_ip != status.host_ip;
+    // The agent adds this condition when it has inspected the first container.
+    let is_inspected = status.conditions.iter().any(|it| it.r#type == "Isolated");
+    status.phase == "Running" || has_own_address || is_inspected
+}
+
+/// Whether a pod cannot start without a claim. Ephemeral containers do not count, because a lost node may not have received them.
+fn mounts_claim(spec: &PodSpec, pod: &ObjectKey, claim: &str) -> bool {
+    let is_used = |volume: &str| {
+        let mut containers = spec.init_containers.iter().chain(&spec.containers);
+        containers.any(|container| {
+            container.volume_mounts.iter().any(|it| it.name == volume)
+                || container.volume_devices.iter().any(|it| it.name == volume)
+        })
+    };
+    let mut volumes = spec.volumes.iter();
+    volumes
+        .any(|it| super::claim_name_of(it, pod.name()).is_some_and(|name| name == claim) && is_used(&it.name))
 }
