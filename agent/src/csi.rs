@@ -94,7 +94,7 @@ impl Controllers {
             return Ok(view);
         }
         let name = model::csi::unique_volume_name(&request.id.driver, &request.id.handle);
-        match self.watchdog.cover(&name, &self.link) {
+        match self.watchdog.cover(&name, &self.link).await {
             Ok(true) => fetch().await,
             Ok(false) => Ok(view),
             Err(error) => Err(ClusterError(format!(

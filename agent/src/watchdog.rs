@@ -3,9 +3,11 @@
 //!
 //! - `feeder` decides when the device is opened, fed and stopped. It does no I/O of its own.
 //! - `linux` accesses the device and the record.
+//! - `systemd` checks the settings that could delay the reset.
 
 mod feeder;
 mod linux;
+mod systemd;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -38,6 +40,15 @@ pub enum WatchdogError {
         /// The property that rules it out.
         reason: &'static str,
     },
+    /// The machine could outlive the promise.
+    #[error("systemd could delay the reset of this node: {}", .steps.join("; "))]
+    SystemdSettings {
+        /// The changes that the operator must make.
+        steps: Vec<String>,
+    },
+    /// The settings of systemd are unknown.
+    #[error("failed to run `systemctl show`")]
+    SystemdQuery(#[source] io::Error),
     /// A controller may already count on a reset.
     #[error("the node has no lease")]
     NoLease,
@@ -101,7 +112,11 @@ impl Watchdog {
     }
 
     /// Arms the device for a volume that is in use, and reports the promise. Returns false if the node makes no promise for it.
-    pub(crate) fn cover(&self, volume: &str, link: &CsiLink) -> Result<bool, WatchdogError> {
+    pub(crate) async fn cover(&self, volume: &str, link: &CsiLink) -> Result<bool, WatchdogError> {
+        let is_new = self.lock().is_some_and(|shared| shared.feeder.would_add(volume));
+        if is_new {
+            systemd::validate_settings().await?;
+        }
         let Some(mut shared) = self.lock() else {
             return Ok(false);
         };
@@ -122,8 +137,8 @@ impl Watchdog {
         }
     }
 
-    /// Ends the agent's run. At a machine shutdown it holds an armed device until the reset, because systemd would otherwise take it over
-    /// with a longer timeout (systemd-system.conf(5), `RebootWatchdogSec`).
+    /// Ends the agent's run. At a machine shutdown it holds an armed device until the reset, so that no other program can take it over
+    /// with a longer timeout.
     pub(crate) async fn finish(&self, is_shutting_down: bool) {
         let is_armed = || {
             self.lock()

@@ -105,6 +105,11 @@ impl<M: Machine> Feeder<M> {
         }
     }
 
+    /// Whether [`Self::cover`] would make a new promise.
+    pub(super) fn would_add(&self, volume: &str) -> bool {
+        self.device.is_some() && self.armed().is_none_or(|it| !it.volumes.contains(volume))
+    }
+
     /// Adds a volume to the promise. Returns false if the node has no device for new promises.
     pub(super) fn cover(&mut self, volume: &str) -> Result<bool, WatchdogError> {
         let promised = self.armed().filter(|it| it.volumes.contains(volume));
