@@ -397,6 +397,12 @@ async fn recover_member(options: Recover) -> anyhow::Result<()> {
                 "removed {removed}; start {}, then join new controllers",
                 survivor.name
             );
+            if survivor.holds_csi_volumes {
+                println!(
+                    "new mounts of single-node CSI volumes are held: {}, and delete the pods of those volumes",
+                    model::csi::restore_hold_instructions()
+                );
+            }
         }
     }
     Ok(())

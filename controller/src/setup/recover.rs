@@ -66,6 +66,8 @@ pub struct RecoveryReport {
     pub revision: u64,
     /// The names of the members that the recovery removes.
     pub removed: Vec<String>,
+    /// Single-node CSI volumes wait for an operator. False in a dry run.
+    pub holds_csi_volumes: bool,
 }
 
 /// Makes this stopped member the only member of its cluster.
@@ -77,12 +79,13 @@ pub fn recover(paths: &MemberPaths, mode: RecoveryMode) -> SetupFuture<'_, Recov
             .members
             .values()
             .filter(|member| member.name != identity.name);
-        let survivor = RecoveryReport {
+        let mut survivor = RecoveryReport {
             name: identity.name.clone(),
             term: offline.last.leader_id.term,
             index: offline.last.index,
             revision: offline.state.revision(),
             removed: others.map(|member| member.name.clone()).collect(),
+            holds_csi_volumes: false,
         };
         match (mode, identity.standing) {
             (_, RecoveryState::Superseded) => return Err(SetupError::Superseded { name: identity.name }),
@@ -97,7 +100,8 @@ pub fn recover(paths: &MemberPaths, mode: RecoveryMode) -> SetupFuture<'_, Recov
                 paths.write_identity(&identity)?;
             }
         }
-        offline.force_new_cluster(identity.id, identity.member()).await?;
+        let state = offline.force_new_cluster(identity.id, identity.member()).await?;
+        survivor.holds_csi_volumes = state.holds_csi_volumes();
         paths.write_identity(&MemberIdentity {
             standing: RecoveryState::Member,
             began: true,

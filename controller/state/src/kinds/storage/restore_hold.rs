@@ -4,16 +4,13 @@
 //! of a known node can disprove that, so an operator must release the hold. Until then, no pod is bound, and no bound pod gets
 //! the permission to mount. Existing mounts stay.
 
-use model::csi::RESTORE_HOLD_ANNOTATION;
+use model::csi::{RESTORE_HOLD_ANNOTATION, RESTORE_HOLD_NAMESPACE};
 use model::{Kind, csi, object};
 use proto::v1::{CsiNode, Object, ObjectMeta};
 
 use super::attachments::CsiVolume;
 use crate::key::ObjectKey;
 use crate::store::State;
-
-/// The namespace whose annotations apply to the whole cluster.
-const NAMESPACE: &str = "kube-system";
 
 impl State {
     /// Returns the objects that get the annotation. A state without CSI objects has none.
@@ -26,7 +23,7 @@ impl State {
         {
             return Vec::new();
         }
-        let namespace = all(Kind::Namespace).filter(|(key, _)| key.name() == NAMESPACE);
+        let namespace = all(Kind::Namespace).filter(|(key, _)| key.name() == RESTORE_HOLD_NAMESPACE);
         let held = namespace.chain(all(Kind::VolumeAttachment)).map(|(key, record)| {
             let mut object = record.object(key);
             let annotations = &mut object::meta_mut(&mut object).annotations;
@@ -36,19 +33,22 @@ impl State {
         held.collect()
     }
 
+    /// Whether an operator has yet to release the hold.
+    pub fn holds_csi_volumes(&self) -> bool {
+        self.namespace(RESTORE_HOLD_NAMESPACE)
+            .and_then(|it| it.metadata.as_ref())
+            .is_some_and(has_restore_hold)
+    }
+
     /// Returns why no pod of this volume may be bound or mount it.
     pub fn restore_hold_reason(&self, volume: &CsiVolume) -> Option<String> {
         if !volume.is_single_node() {
             return None;
         }
-        if self
-            .namespace(NAMESPACE)
-            .and_then(|it| it.metadata.as_ref())
-            .is_some_and(has_restore_hold)
-        {
+        if self.holds_csi_volumes() {
             return Some(format!(
-                "the cluster was restored or recovered, and an old machine may still write to the volume: power off or reboot and reconnect \
-                 all old nodes, then run `ctl annotate namespace {NAMESPACE} {RESTORE_HOLD_ANNOTATION}-`"
+                "the cluster was restored or recovered, and an old machine may still write to the volume: {}",
+                csi::restore_hold_instructions()
             ));
         }
         // The status of such an attachment is outdated: its device may belong to another volume by now.
