@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use backup::atomic_file::AtomicFile;
 use backup::format::{Chunk, Writer};
 use backup::key::GeneratedKey;
-use model::Kind;
 use model::kinds::volume_operations::RestoreMode;
+use model::{Kind, csi};
 use proto::Feature;
 use proto::v1::Object;
 use rpc::v1::backup_part::Part;
@@ -379,6 +379,7 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
         restored.revision
     ))?;
     out.note("Join each node again with a new token and its old name; pods stay pending until then. Certificates of the old cluster are not valid in this one.");
+    note_restore_hold(cluster, out).await;
     let Some((volumes, choice)) = volumes else {
         return Ok(());
     };
@@ -404,6 +405,26 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
         follow::report(cluster, &restored.volume_restores, &args.wait, out).await
     };
     restored.inspect_err(|_| out.note("The cluster's objects are restored. `ctl get volumerestores -A` shows the volumes, and `ctl volume restore PVC` repeats one."))
+}
+
+/// The restore has succeeded, so a failed query is only a warning.
+async fn note_restore_hold(cluster: &Cluster, out: &mut Output) {
+    let is_held = |it: &Object| {
+        model::object::meta(it)
+            .annotations
+            .contains_key(csi::RESTORE_HOLD_ANNOTATION)
+    };
+    let key = model::object::make_key(Kind::Namespace, "", csi::RESTORE_HOLD_NAMESPACE);
+    match cluster.find(key).await {
+        Ok(Some(namespace)) if is_held(&namespace) => out.note(format_args!(
+            "Single-node CSI volumes are held, because the old cluster may still write to them: {}.",
+            csi::restore_hold_instructions()
+        )),
+        Ok(_) => {}
+        Err(error) => out.note(format_args!(
+            "warning: cannot check whether CSI volumes are held: {error}"
+        )),
+    }
 }
 
 /// An older controller rejects `BackupEnd.volumeRestores` as an unknown field.
