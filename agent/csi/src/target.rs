@@ -257,6 +257,8 @@ impl Target {
             let failure = result.as_ref().err().map(error_chain);
             let reported = match view.expand_to_bytes {
                 0 => Ok(()),
+                // A reported failure lets the resizer lower the size, but this call may still succeed.
+                _ if result.as_ref().is_err_and(|error| !error.is_final()) => Ok(()),
                 bytes => registry.cluster.report_expansion(request, bytes, failure).await,
             };
             result?;

@@ -170,6 +170,21 @@ fn expansion_is_retried_and_reported() {
 }
 
 #[test]
+fn expansion_that_may_still_succeed_is_not_reported_as_failed() {
+    let node = Node::start();
+    node.state().capabilities.push(Capability::ExpandVolume);
+    node.state().view.expand_to_bytes = 2;
+    node.state()
+        .faults
+        .insert("Expand", Fault::FailBefore(Code::DeadlineExceeded));
+    node.publish(request("a"));
+    node.wait("the event", |state| {
+        state.warnings.contains(&"FileSystemResizeFailed")
+    });
+    assert!(node.state().expansions.is_empty());
+}
+
+#[test]
 fn read_write_once_pod_volume_is_published_for_one_pod_at_a_time() {
     let node = Node::start();
     node.state().view.access_modes = vec!["ReadWriteOncePod".into()];

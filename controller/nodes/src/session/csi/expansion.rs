@@ -1,7 +1,7 @@
 //! The node's part of a volume expansion. The resizer enlarges the PersistentVolume, and then either completes the claim's status or
 //! marks the claim for the node (Kubernetes, pkg/volume/util/operationexecutor/node_expander.go).
 
-use model::kinds::persistent_volume_claim::STORAGE;
+use model::kinds::persistent_volume_claim::{STORAGE, requested_bytes};
 use model::quantity;
 use proto::Timestamp;
 use proto::v1::{Condition, PersistentVolumeClaim};
@@ -17,6 +17,8 @@ const RESIZING: &str = "Resizing";
 const NODE_PENDING: &str = "FileSystemResizePending";
 const NODE_ERROR: &str = "NodeResizeError";
 const RESIZE_CONDITIONS: [&str; 4] = [RESIZING, NODE_PENDING, NODE_ERROR, "ControllerResizeError"];
+const NODE_IN_PROGRESS: &str = "NodeResizeInProgress";
+const NODE_INFEASIBLE: &str = "NodeResizeInfeasible";
 /// The resizer's annotation for a claim whose driver needs no NodeExpandVolume.
 const NOT_REQUIRED_ANNOTATION: &str = "volume.kubernetes.io/node-expansion-not-required";
 /// A driver's error message is cut to this length.
@@ -44,8 +46,8 @@ pub(super) fn progress(bound: &BoundClaim<'_>) -> Expansion {
         .get(STORAGE)
         .map(String::as_str)
     {
-        Some("NodeResizePending" | "NodeResizeInProgress") => Expansion::AtNode,
-        Some("ControllerResizeInProgress") if has_grown => Expansion::AtResizer,
+        Some("NodeResizePending" | NODE_IN_PROGRESS) => Expansion::AtNode,
+        Some("ControllerResizeInProgress" | NODE_INFEASIBLE) if has_grown => Expansion::AtResizer,
         // Older resizers write only conditions.
         None if conditions::is_true(&status.conditions, NODE_PENDING) => Expansion::AtNode,
         None if has_grown && conditions::is_true(&status.conditions, RESIZING) => Expansion::AtResizer,
@@ -86,6 +88,13 @@ pub(super) fn updated_claim(
             ..Condition::default()
         };
         status.conditions = conditions::merge(&status.conditions, &[condition], now);
+        if let Some(step) = status.allocated_resource_statuses.get_mut(STORAGE) {
+            // The resizer considers a lowered request only after the node has given up (markExpansionInfeasibleOnFailure).
+            *step = match is_request_lowered(bound.claim) {
+                true => NODE_INFEASIBLE.to_owned(),
+                false => NODE_IN_PROGRESS.to_owned(),
+            };
+        }
     } else {
         status
             .capacity
@@ -96,4 +105,12 @@ pub(super) fn updated_claim(
             .retain(|it| !RESIZE_CONDITIONS.contains(&it.r#type.as_str()));
     }
     Ok((claim != *bound.claim).then_some(claim))
+}
+
+/// Whether the claim requests less than the size of the current attempt.
+fn is_request_lowered(claim: &PersistentVolumeClaim) -> bool {
+    let status = claim.status.as_ref();
+    let allocated = status.and_then(|it| quantity::from_proto(it.allocated_resources.get(STORAGE)?).ok());
+    let sizes = claim.spec.as_ref().and_then(requested_bytes).zip(allocated);
+    sizes.is_some_and(|(requested, allocated)| requested < allocated.bytes())
 }

@@ -268,6 +268,16 @@ fn staging_needs_a_committed_report_and_an_intact_attachment() {
     write_status(&mut state, object::from(attached));
     assert_eq!(obstacle(&state), "");
 
+    let mut changed = TestState::new(0);
+    *changed = (*state).clone();
+    changed.write(put(parse(
+        "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: disk}, spec: {attachRequired: false}}",
+    )));
+    assert_eq!(
+        fetch(&changed, "a", "data").unwrap().attachment_uid,
+        "uid-attachment"
+    );
+
     // The lost members may have moved the volume since.
     state.write(put(parse(
         "{apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}",
@@ -330,6 +340,43 @@ fn node_completes_only_the_expansion_that_is_due() {
         assert_eq!(status.conditions.first().map(|it| it.message.as_str()), failure);
         write_status(&mut state, object::from(claim));
         assert_eq!(fetch(&state, "a", "data").unwrap().expand_to_bytes, due);
+    }
+}
+
+#[test]
+fn failed_expansion_returns_to_the_resizer_once_the_request_is_lowered() {
+    for (allocated, step, is_resizing) in [
+        ("2Gi", "NodeResizeInProgress", false),
+        ("3Gi", "NodeResizeInfeasible", true),
+    ] {
+        let mut state = cluster();
+        let size = |text: &str| {
+            BTreeMap::from([(
+                "storage".to_owned(),
+                Quantity {
+                    text: text.to_owned(),
+                },
+            )])
+        };
+        let mut claim = state.claim("default", "data").unwrap().clone();
+        let status = claim.status.as_mut().unwrap();
+        (status.capacity, status.allocated_resources) = (size("1Gi"), size(allocated));
+        status.allocated_resource_statuses = [("storage".to_owned(), "NodeResizePending".to_owned())].into();
+        write_status(&mut state, object::from(claim));
+        let report = ExpansionReport {
+            volume: Some(pod_volume("data")),
+            bytes: 2 << 30,
+            failure: Some("too large".to_owned()),
+        };
+        let claim = expansion::updated_claim(&state, "a", &report, &timestamp(0))
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            claim.status.as_ref().unwrap().allocated_resource_statuses["storage"],
+            step
+        );
+        write_status(&mut state, object::from(claim));
+        assert_eq!(fetch(&state, "a", "data").unwrap().is_resizing, is_resizing);
     }
 }
 

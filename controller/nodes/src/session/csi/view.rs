@@ -195,16 +195,25 @@ fn describe_claim(state: &State, node: &str, bound: &BoundClaim<'_>) -> Result<C
     Ok(view)
 }
 
-/// Returns the uid and the publish context of the node's attachment. Both are empty if the driver needs none.
+/// Returns the uid and the publish context of the node's attachment. Both are empty if the driver needs none and none is complete.
 fn check_attachment(
     state: &State,
     node: &str,
     source: &CsiPersistentVolumeSource,
     driver: Option<&CsiDriver>,
 ) -> Result<(String, BTreeMap<String, String>), String> {
-    if !csi::requires_attachment(driver) {
-        return Ok(Default::default());
+    match complete_attachment(state, node, source) {
+        Err(_) if !csi::requires_attachment(driver) => Ok(Default::default()),
+        // An attachment can outlast a change of `attachRequired`. Without its uid, the node would consider its mount detached.
+        result => result,
     }
+}
+
+fn complete_attachment(
+    state: &State,
+    node: &str,
+    source: &CsiPersistentVolumeSource,
+) -> Result<(String, BTreeMap<String, String>), String> {
     let name = csi::attachment_name(&source.volume_handle, &source.driver, node);
     let Some(attachment) = state.find_typed::<VolumeAttachment>("", &name) else {
         return Err("the volume has no VolumeAttachment for this node yet".to_owned());
