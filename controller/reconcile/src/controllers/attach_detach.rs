@@ -34,8 +34,10 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     let pods = volume.pods();
     let needed = BTreeSet::from_iter(pods.iter().map(|(_, pod)| pod.node.as_str()));
     let mut attached = volume.attached_nodes();
-    for node in attached.difference(&needed) {
-        detach(&mut result, view, subject, &volume, node);
+    for node in &attached {
+        if !needed.contains(node) || volume.has_obsolete_attachment(node) {
+            detach(&mut result, view, subject, &volume, node);
+        }
     }
     if !volume.is_attachable() {
         return result;
@@ -86,7 +88,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     result
 }
 
-/// Deletes the VolumeAttachment of a node whose pods do not need the volume, once that is safe.
+/// Deletes the VolumeAttachment of a node whose pods do not need it, once that is safe.
 fn detach(
     result: &mut ReconcileResult,
     view: &ReconcileContext,
@@ -99,7 +101,7 @@ fn detach(
         return;
     };
     let mut events = Vec::new();
-    if volume.may_be_mounted(node) {
+    if volume.may_be_mounted(node) && !volume.has_obsolete_attachment(node) {
         let why = match volume.fence_proof(node) {
             Some(FenceProof::OutOfService) => "the node is out of service",
             Some(FenceProof::Watchdog) => "the node's watchdog has reset it",

@@ -281,6 +281,26 @@ fn volume_without_attachments_also_keeps_its_pod_on_a_lost_node() {
 }
 
 #[test]
+fn driver_that_stops_requiring_attachments_loses_only_the_incomplete_ones() {
+    for (has_attacher, remaining) in [(false, vec![]), (true, vec!["n1"])] {
+        let mut world = World::new(&[VOLUME, CLAIM]);
+        world.write(put(parse(&pod_on("a", "n1"))));
+        for _ in 0..10 {
+            world.run_leader();
+            world.run_agent("n1");
+        }
+        if has_attacher {
+            world.settle();
+        }
+        assert_eq!(world.attached_nodes(), ["n1"]);
+        world.write(put(parse(&driver("attachRequired: false"))));
+        (0..5).for_each(|_| world.run_leader());
+        world.settle();
+        assert_eq!(world.attached_nodes(), remaining);
+    }
+}
+
+#[test]
 fn pod_whose_volume_has_the_topology_of_one_node_does_not_fail_over() {
     let affinity = "nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: disk, operator: In, values: [n3]}]}]}}, capacity";
     let mut world = World::new(&[
