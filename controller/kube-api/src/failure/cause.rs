@@ -32,7 +32,8 @@ fn error_body(cause: Cause, refusal: &Refusal) -> String {
     let value = Some(refusal.value.as_str()).filter(|value| cause.shows_value() && !value.is_empty());
     let hint = Some(refusal.message.as_str())
         .filter(|hint| (cause, *hint) != (Cause::Required, Cause::REQUIRED_MESSAGE));
-    let parts = [Some(cause.phrase()), value, hint].into_iter().flatten();
+    let detail = super::wording::node_port_phrase(&refusal.path, &refusal.message);
+    let parts = [Some(cause.phrase()), value, hint, detail].into_iter().flatten();
     parts.collect::<Vec<_>>().join(": ")
 }
 

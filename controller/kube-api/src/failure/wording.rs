@@ -1,4 +1,4 @@
-//! Rewords the refusals of quotas, LimitRanges and resizes as Kubernetes does, because batch systems parse these messages.
+//! Rewords the refusals of quotas, LimitRanges, resizes and node ports as Kubernetes does, because clients parse these messages.
 //!
 //! The state machine produces them. Its replies are replicated and `ctl` prints them, so its own wording stays.
 
@@ -27,6 +27,19 @@ pub(super) fn reword(message: &str) -> String {
     format!("{} ({message})", phrases.join(SEPARATOR))
 }
 
+/// Returns Kubernetes' phrase for a refused node port (pkg/registry/core/service/portallocator).
+pub(super) fn node_port_phrase(path: &str, message: &str) -> Option<&'static str> {
+    if !path.ends_with(".nodePort") && path != "spec.healthCheckNodePort" {
+        return None;
+    }
+    if message.contains(" of the nodes is taken by ") {
+        return Some("provided port is already allocated");
+    }
+    message
+        .starts_with("must be from ")
+        .then_some("provided port is not in the valid range")
+}
+
 /// Returns the values of a pattern that begins and ends with `*`.
 fn capture<'a>(pattern: &str, mut text: &'a str) -> Option<Vec<&'a str>> {
     let mut values = Vec::new();
@@ -52,6 +65,24 @@ fn fill(template: &str, values: &[&str]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_node_ports_get_the_port_allocators_phrases() {
+        for (message, phrase) in [
+            ("must be from 30000 to 32767, is 80", "not in the valid range"),
+            (
+                "port 30001/TCP of the nodes is taken by service a/b",
+                "already allocated",
+            ),
+        ] {
+            assert!(
+                node_port_phrase("spec.ports[0].nodePort", message)
+                    .unwrap()
+                    .ends_with(phrase)
+            );
+            assert_eq!(node_port_phrase("spec.ports[0].port", message), None);
+        }
+    }
 
     #[test]
     fn reworded_message_contains_the_released_one() {
