@@ -210,6 +210,10 @@ features! {
     PreboundVolumes = 21,
     /// From this level on, a pod with pod-level resources can be resized.
     PodLevelResize = 21,
+    /// From this level on, an init container that is not a sidecar can be resized.
+    InitContainerResize = 21,
+    /// From this level on, Deployments and ReplicaSets count their terminating pods.
+    TerminatingReplicas = 21,
     /// Agents serve CSI drivers and device plugins.
     NodePlugins = 21,
     /// From this level on, a regular container may have its own `restartPolicy`: older agents ignore it.

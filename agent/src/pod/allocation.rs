@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::node_status::ResourceAmounts;
 
-/// The sizes of the containers and sidecars that specify any, by name.
+/// The sizes of the containers that specify any, by name.
 pub(crate) type Sizes = BTreeMap<String, Size>;
 
 /// The CPU and memory quantities of a container or a whole pod, as written in the manifest.
@@ -48,21 +48,43 @@ impl Size {
     }
 }
 
-/// The sizes in a spec.
+/// The sizes of a spec's containers and sidecars.
 pub(crate) fn sizes_of(spec: &PodSpec) -> Sizes {
-    let all = sidecar::long_running(spec)
-        .map(|container| (&container.name, Size::new(container.resources.as_ref())));
-    let some = all.filter(|(_, size)| *size != Size::default());
-    some.map(|(name, size)| (name.clone(), size)).collect()
+    collect_sizes(sidecar::long_running(spec))
 }
 
-/// Writes the sizes into a spec.
+/// The sizes of a spec's init containers other than sidecars.
+pub(crate) fn init_sizes_of(spec: &PodSpec) -> Sizes {
+    collect_sizes(
+        spec.init_containers
+            .iter()
+            .filter(|one| !sidecar::is_sidecar(one)),
+    )
+}
+
+/// Writes a result of [`sizes_of`] into a spec.
 pub(crate) fn apply_sizes(spec: &mut PodSpec, sizes: &Sizes) {
     let sidecars = spec
         .init_containers
         .iter_mut()
         .filter(|one| sidecar::is_sidecar(one));
-    for container in sidecars.chain(&mut spec.containers) {
+    write_sizes(sidecars.chain(&mut spec.containers), sizes);
+}
+
+/// Writes a result of [`init_sizes_of`] into a spec.
+pub(crate) fn apply_init_sizes(spec: &mut PodSpec, sizes: &Sizes) {
+    let containers = spec.init_containers.iter_mut();
+    write_sizes(containers.filter(|one| !sidecar::is_sidecar(one)), sizes);
+}
+
+fn collect_sizes<'a>(containers: impl Iterator<Item = &'a Container>) -> Sizes {
+    let all = containers.map(|container| (&container.name, Size::new(container.resources.as_ref())));
+    let some = all.filter(|(_, size)| *size != Size::default());
+    some.map(|(name, size)| (name.clone(), size)).collect()
+}
+
+fn write_sizes<'a>(containers: impl Iterator<Item = &'a mut Container>, sizes: &Sizes) {
+    for container in containers {
         let size = sizes.get(&container.name).cloned().unwrap_or_default();
         size.write_to(container.resources.get_or_insert_default());
     }

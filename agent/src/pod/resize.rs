@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use model::pod_spec::resize::{IN_PROGRESS, PENDING, RESOURCES, restarts_for};
-use model::pod_spec::sidecar;
 use proto::v1::{Container, Pod, PodStatus, ResourceRequirements};
 
 use super::actor::{Actor, Monitor, find_container};
@@ -59,6 +58,12 @@ impl Actor {
         let mut pod = Arc::clone(&desired_pod);
         if *allocated != desired_sizes {
             allocation::apply_sizes(Arc::make_mut(&mut pod).spec.get_or_insert_default(), allocated);
+            self.record.resized = true;
+        }
+        let desired = allocation::init_sizes_of(spec);
+        let allocated = self.record.allotted_init.get_or_insert_with(|| desired.clone());
+        if *allocated != desired {
+            allocation::apply_init_sizes(Arc::make_mut(&mut pod).spec.get_or_insert_default(), allocated);
             self.record.resized = true;
         }
         let desired = allocation::Size::new(spec.resources.as_ref());
@@ -139,8 +144,10 @@ impl Actor {
         };
         let desired_sizes = allocation::sizes_of(spec);
         let before = self.resizing.pending.take();
+        let init_sizes = Some(allocation::init_sizes_of(spec));
         let pod_level = Some(allocation::Size::new(spec.resources.as_ref()));
         if self.record.allotted.as_ref() == Some(&desired_sizes)
+            && self.record.allotted_init == init_sizes
             && self.record.allotted_pod_level == pod_level
         {
             return false;
@@ -161,6 +168,7 @@ impl Actor {
             return false;
         }
         self.record.allotted = Some(desired_sizes);
+        self.record.allotted_init = init_sizes;
         self.record.allotted_pod_level = pod_level;
         self.reapply_allocated_size();
         // Refresh the volumes that expose the size. A container that crashed for lack of resources can restart at once.
@@ -180,7 +188,8 @@ impl Actor {
             return Ok(());
         };
         let mut runs = Vec::new();
-        for container in pod.spec.iter().flat_map(sidecar::long_running) {
+        let specs = pod.spec.iter();
+        for container in specs.flat_map(|spec| spec.init_containers.iter().chain(&spec.containers)) {
             let current = self.record.containers.get(&container.name);
             let Some(current) = current.and_then(|record| record.current.as_ref()) else {
                 continue;

@@ -318,3 +318,34 @@ fn container_without_limits_follows_a_pod_level_resize() {
         );
     }
 }
+
+#[test]
+fn running_init_container_is_resized_in_place() {
+    if !can_run("running_init_container_is_resized_in_place", TOOLS) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    let size = "resources: {requests: {cpu: 50m}, limits: {cpu: 200m, memory: 64Mi}}";
+    let lists = format!("containers: [{{name: app, image: 'hello:1', {size}}}], initContainers: [");
+    cluster.apply(&pod("box", size).replace("containers: [", &lists));
+    wait_for("the init container runs", TIMEOUT, || {
+        let pod = cluster.get("pod/box");
+        pod.pointer("/status/initContainerStatuses/0/state/running")
+            .cloned()
+    });
+    cluster.ctl_ok(&[
+        "set",
+        "resources",
+        "pod/box",
+        "--container=main",
+        "--limits=cpu=500m,memory=128Mi",
+    ]);
+    let resized = wait_for_resize(&cluster, "box", "");
+    // The agent reads these limits from the container's cgroup.
+    let status = &resized["status"]["initContainerStatuses"][0];
+    assert_eq!(
+        status["resources"]["limits"],
+        json!({"cpu": "500m", "memory": "128Mi"})
+    );
+    assert_eq!(cgroup_limits(&cluster, "box"), [[50_000; 2], [128 << 20; 2]]);
+}

@@ -44,6 +44,9 @@ pub(crate) struct PodRecord {
     /// The CPU and memory that this node has allocated to the containers. They may differ from the desired amounts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) allotted: Option<Sizes>,
+    /// The same for the init containers other than sidecars. They are not in `allotted`, because the records of older agents lack them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) allotted_init: Option<Sizes>,
     /// The same for the pod-level resources.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) allotted_pod_level: Option<crate::pod::allocation::Size>,

@@ -23,7 +23,7 @@ pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> 
         stored.spec.as_ref().unwrap_or(&none),
         pod.spec.as_ref().unwrap_or(&none),
     );
-    if !state.supports(resize::required_feature(after)) {
+    if !state.supports(resize::required_feature(before, after)) {
         return refuse(
             "spec",
             "a controller is too old to resize this pod: upgrade all controllers first",

@@ -9,6 +9,7 @@ use base::Backoff;
 use model::kinds::replication_controller::as_replica_set;
 use model::selector::Labels;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{CreatePods, NewPod, Precondition};
 use proto::v1::{
@@ -46,6 +47,8 @@ pub(super) struct ReplicaCounts {
     pub(super) available: i32,
     /// Including terminating pods.
     pub(super) running: i32,
+    /// The status field `terminatingReplicas`, which is 0 below its schema level.
+    pub(super) terminating: i32,
     /// Terminating pods that must exit before they are replaced.
     pub(super) blocking: i32,
     /// At-most-once pods that are active or may still run.
@@ -120,6 +123,9 @@ pub(super) fn count_replicas(view: &ReconcileContext, set: &ReplicaSet) -> Repli
         counts.fenced += class.blocking + if template.fenced { class.active } else { 0 };
         counts.next_available = counts.next_available.into_iter().chain(available.next).min();
         counts.settles = counts.settles.into_iter().chain(available.settles).min();
+    }
+    if view.state.supports(Feature::TerminatingReplicas) {
+        counts.terminating = counts.running - counts.active;
     }
     counts
 }
@@ -216,6 +222,11 @@ impl ReplicaSetSync<'_> {
             fully_labeled_replicas: counts.labelled,
             ready_replicas: counts.ready,
             available_replicas: counts.available,
+            terminating_replicas: if self.key.kind == Kind::ReplicaSet {
+                counts.terminating
+            } else {
+                0
+            },
             observed_generation: self.meta.generation,
             conditions: with_replica_failure(
                 there,

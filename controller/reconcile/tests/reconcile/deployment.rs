@@ -123,6 +123,31 @@ fn applying_the_same_manifest_again_changes_nothing() {
 }
 
 #[test]
+fn status_counts_terminating_pods_until_they_are_removed() {
+    let terminating = |cluster: &Cluster| {
+        let (deployment, set) = (get_deployment(cluster, "web"), revisions(cluster).remove(0));
+        [
+            deployment.status.unwrap().terminating_replicas,
+            set.status.unwrap().terminating_replicas,
+        ]
+    };
+    let mut cluster = Cluster::new(&["n1"]);
+    raise_level(&mut cluster.state, proto::SCHEMA_LEVEL);
+    cluster.change_leader();
+    cluster.put(from(deployment("web", 3, "web:1")));
+    cluster.converge(|_| {});
+    cluster.stop_heartbeats("n1");
+    scale(&mut cluster, "web", 1);
+    for _ in 0..4 {
+        cluster.step();
+    }
+    assert_eq!(terminating(&cluster), [2, 2]);
+    cluster.resume_heartbeats("n1");
+    cluster.converge(|_| {});
+    assert_eq!(terminating(&cluster), [0, 0]);
+}
+
+#[test]
 fn scaling_converges_to_the_replica_count() {
     let mut cluster = Cluster::new(&["n1", "n2"]);
     cluster.put(from(deployment("web", 3, "web:1")));

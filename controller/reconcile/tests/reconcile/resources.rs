@@ -342,3 +342,24 @@ fn resize_respects_qos_class_node_size_and_namespace_limits() {
     assert_applied(&state.apply(&node_report("n1", 11, (GPU, "0"), &[])));
     has(&state, "500m", "upgrade it first");
 }
+
+#[test]
+fn resize_of_an_init_container_needs_capacity_and_a_current_agent() {
+    let with_init = |cpu: &str| {
+        let mut pod = pod_requesting("a", &[]);
+        let mut containers = pod_spec("web:1", &[("cpu", cpu)]).containers;
+        containers[0].name = "init".to_owned();
+        pod.spec.as_mut().unwrap().init_containers = containers;
+        pod
+    };
+    let mut leader = Leader::with_nodes(&["n1"]);
+    leader.report_node("n1", "0", &[]);
+    leader.put_pod(with_init("1"));
+    leader.report_generation("a", 1, &[]);
+    for (level, cpu, part) in [(21, "3", "has 2 in all"), (20, "2", "upgrade it first")] {
+        assert_applied(&leader.state.apply(&node_report("n1", level, (GPU, "0"), &[])));
+        let resize = transaction(5, vec![put(from(with_init(cpu)))]);
+        let message = expect_rejection(&leader.state.apply(&resize)).1;
+        assert!(message.contains(part), "{message}");
+    }
+}

@@ -63,7 +63,9 @@ impl ApplyContext {
         let Some(before) = old.template.spec().filter(|_| self.state.supports_resize()) else {
             return Ok(());
         };
-        if !resize::differs(before, spec) {
+        let resizes_init_container =
+            self.state.supports(Feature::InitContainerResize) && resize::init_containers_differ(before, spec);
+        if !resize::differs(before, spec) && !resizes_init_container {
             spec.held_requests.clone_from(&before.held_requests);
             return Ok(());
         }
@@ -93,7 +95,7 @@ impl ApplyContext {
         let (had, wanted) = (&old.template.requests, Requests::from_spec(spec));
         if let Some(why) = self
             .state
-            .infeasible_reason(old, &wanted, resize::required_feature(spec))
+            .infeasible_reason(old, &wanted, resize::required_feature(before, spec))
         {
             return refused(RejectionReason::Forbidden, why);
         }

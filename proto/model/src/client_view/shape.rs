@@ -129,6 +129,7 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("PodSpec", &["heldRequests"], Hidden, All),
     ("PodTemplateSpec", &["metadata"], Zero, All),
     ("ProjectedVolumeSource", &["sources"], NULL, All),
+    ("ReplicaSetStatus", &["terminatingReplicas"], Hidden, Only(&[Kind::ReplicationController])),
     ("ResourceFieldSelector", &["divisor"], Constant(r#""0""#), All),
     ("Role", &["rules"], NULL, All),
     ("RoleRef", &["apiGroup", "kind", "name"], Zero, All),

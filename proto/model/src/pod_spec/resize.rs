@@ -22,10 +22,11 @@ pub fn restarts_for(container: &Container, resource: &str) -> bool {
     policies.any(|policy| policy.resource_name == resource && policy.restart_policy == RESTART)
 }
 
-/// Returns the feature that the controllers and the pod's agent need for a resize to this spec.
-pub fn required_feature(spec: &PodSpec) -> Feature {
-    match spec.resources {
+/// Returns the feature that the controllers and the pod's agent need for a resize.
+pub fn required_feature(before: &PodSpec, after: &PodSpec) -> Feature {
+    match after.resources {
         Some(_) => Feature::PodLevelResize,
+        None if init_containers_differ(before, after) => Feature::InitContainerResize,
         None => Feature::Resize,
     }
 }
@@ -40,6 +41,12 @@ pub fn is_pending_or_in_progress(status: &PodStatus) -> bool {
 pub fn differs(before: &PodSpec, after: &PodSpec) -> bool {
     let mut pairs = sidecar::long_running(before).zip(sidecar::long_running(after));
     before.resources != after.resources || pairs.any(|(before, after)| before.resources != after.resources)
+}
+
+/// Whether the requests or limits of any init container other than a sidecar differ between the specs.
+pub fn init_containers_differ(before: &PodSpec, after: &PodSpec) -> bool {
+    let mut pairs = before.init_containers.iter().zip(&after.init_containers);
+    pairs.any(|(before, after)| !sidecar::is_sidecar(before) && before.resources != after.resources)
 }
 
 /// Returns `before` with the CPU and memory amounts and the resize policies of `wanted`. Fails for changes that a resize cannot
@@ -66,17 +73,19 @@ pub fn apply_resize(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<F
             let path = format!("spec.{list}[{index}].resources");
             if list == "containers" || sidecar::is_sidecar(container) {
                 container.resize_policy.clone_from(&wanted.resize_policy);
-                copy_resources(
-                    &mut container.resources,
-                    wanted.resources.as_ref(),
-                    &path,
-                    &mut errors,
-                );
-            } else if container.resources != wanted.resources {
-                let message =
-                    "cannot change: init containers can be resized only if they are sidecars".to_owned();
-                errors.push(FieldError::new(path, message));
+            } else if container.resources != wanted.resources
+                && RESOURCES.iter().any(|name| restarts_for(container, name))
+            {
+                // As in Kubernetes (pkg/apis/core/validation, ValidatePodResize).
+                let message = format!("cannot change: the init container has the resize policy {RESTART}");
+                errors.push(FieldError::new(path.clone(), message));
             }
+            copy_resources(
+                &mut container.resources,
+                wanted.resources.as_ref(),
+                &path,
+                &mut errors,
+            );
         }
     }
     if errors.is_empty() { Ok(after) } else { Err(errors) }

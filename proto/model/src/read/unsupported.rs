@@ -19,11 +19,7 @@ const MAP_FIELDS: [&str; 1] = ["resources"];
 
 /// Unsupported fields and their values that match Bulkhead's behaviour. They are accepted because Kubernetes and its tools write defaults
 /// explicitly. An empty string counts as unset where Kubernetes' field is not a pointer.
-const DEFAULTS: [(&str, &[&str]); 3] = [
-    ("collisionCount", &["0"]),
-    ("finalizers", &["kubernetes"]),
-    ("terminatingReplicas", &["0"]),
-];
+const DEFAULTS: [(&str, &[&str]); 2] = [("collisionCount", &["0"]), ("finalizers", &["kubernetes"])];
 
 /// The advice for unsupported fields that should be replaced instead of removed.
 const REPLACEMENTS: [(&str, &str); 3] = [

@@ -163,8 +163,15 @@ fn resize_changes_cpu_and_memory_but_removes_nothing() {
         let container = format!("name: i, image: i, resources: {{limits: {{cpu: {cpu}}}}}{more}");
         spec("", &format!(", initContainers: [{{{container}}}]"))
     };
+    let (small, large) = (first("", 1), first("", 2));
     assert_eq!(
-        refused(&first("", 1), &first("", 2)),
+        resize::required_feature(&small, &large),
+        proto::Feature::InitContainerResize
+    );
+    assert_eq!(resize::apply_resize(&small, &large), Ok(large));
+    let restarts = ", resizePolicy: [{resourceName: cpu, restartPolicy: RestartContainer}]";
+    assert_eq!(
+        refused(&first(restarts, 1), &first(restarts, 2)),
         ["spec.initContainers[0].resources"]
     );
     let sidecar = |cpu| first(", restartPolicy: Always", cpu);

@@ -39,6 +39,7 @@ impl DeploymentSync<'_> {
             ready_replicas: sum(|revision| revision.counts.ready),
             available_replicas: available,
             unavailable_replicas: (replicas - available).max(0),
+            terminating_replicas: sum(|revision| revision.counts.terminating),
             conditions: Vec::new(),
         };
         let bounds = RolloutBounds::from_spec(self.spec);
