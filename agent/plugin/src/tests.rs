@@ -182,3 +182,19 @@ fn directory_of_a_kubelet_is_avoided_unless_the_agent_has_volumes_there() {
         assert_eq!(chosen.path(), path(expected), "{files:?}");
     }
 }
+
+#[test]
+fn files_of_a_kubelet_that_plugins_do_not_use_keep_their_paths() {
+    let private = tempfile::tempdir().unwrap();
+    let directory = KubeletDir::choose(&private.path().join("standard"), private.path().to_owned());
+    for name in ["", "pods", "plugins/a"] {
+        assert_eq!(
+            directory.to_host(format!("/var/lib/kubelet/{name}")),
+            private.path().join(name)
+        );
+    }
+    assert_eq!(
+        directory.to_host("/var/lib/kubelet/pki").as_os_str(),
+        "/var/lib/kubelet/pki"
+    );
+}
