@@ -145,7 +145,11 @@ impl PodHandle {
 
     /// Returns the evidence that the isolation restricted the containers. Findings that quote their logs need `with_output`.
     pub(crate) async fn diagnose(&self, with_output: bool) -> Result<Diagnosis, IsolationError> {
-        diagnosis::diagnose(&self.view, with_output).await
+        let mut diagnosis = diagnosis::diagnose(&self.view, with_output).await?;
+        diagnosis
+            .findings
+            .extend(isolation::device_findings(&self.node.devices, &self.view));
+        Ok(diagnosis)
     }
 
     pub(crate) fn has_running_containers(&self) -> bool {

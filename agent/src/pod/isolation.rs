@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use agent_devices::DeviceManager;
 use proto::Timestamp;
-use rpc::v1::{ContainerIsolation, InspectResponse, IsolationRow};
+use rpc::v1::{ContainerIsolation, InspectResponse, IsolationFinding, IsolationRow};
 use runtime::cgroup::Cgroup;
 use runtime::inspect::{self, InspectError, LayerComparison};
 
@@ -186,6 +186,29 @@ fn allocation_rows(devices: &DeviceManager, container: &RunningContainer) -> Vec
             }
         });
     rows.collect()
+}
+
+/// Reports the unhealthy devices of running containers. As in Kubernetes, such a container keeps its device.
+pub(super) fn device_findings(devices: &DeviceManager, view: &View) -> Vec<IsolationFinding> {
+    let running = view.lock().running.clone();
+    let mut findings = Vec::new();
+    for container in running {
+        for (resource, ids) in allocated_devices(&container.spec.config) {
+            let unhealthy = ids
+                .iter()
+                .filter(|id| devices.is_healthy(&resource, id) == Some(false));
+            findings.extend(unhealthy.map(|id| IsolationFinding {
+                container: container.name.clone(),
+                layer: resource.clone(),
+                severity: "error".to_owned(),
+                reason: "DeviceUnhealthy".to_owned(),
+                summary: format!("device {id} of {resource} is unhealthy or missing"),
+                fix: "repair the device, or recreate the pod to get another one".to_owned(),
+                ..IsolationFinding::default()
+            }));
+        }
+    }
+    findings
 }
 
 /// Adds a note to each row that counts as isolated only because the node lacks the feature.

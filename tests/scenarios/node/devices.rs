@@ -12,7 +12,7 @@ use agent_devices::protocol::{
 };
 use agent_plugin::{Call, Client, Reply};
 use serde_json::{Value, json};
-use tests::{Cluster, can_run};
+use tests::{Cluster, can_run, wait_for};
 use tokio::runtime::Runtime;
 use tokio_stream::StreamExt;
 
@@ -183,6 +183,15 @@ fn pods_get_only_their_allocated_devices_across_an_agent_restart() {
     let referencing = "test $(NVIDIA_VISIBLE_DEVICES) -ge 0 && exec sleep 600";
     cluster.apply(&pod("second", "", ONE_GPU, referencing));
     cluster.wait_for_field("pod/second", "/status/conditions/0/reason", "Unschedulable");
+    cluster.kill("node-1");
+    drop(plugin);
+    cluster.bring_up();
+    let plugin = start_plugin(&cluster, ["Unhealthy", "Unhealthy"]);
+    wait_for("`ctl why` to name the unhealthy device", TIMEOUT, || {
+        let why = cluster.ctl(&["why", "pod/first"]).stdout;
+        why.contains("device 0 of nvidia.com/gpu is unhealthy")
+            .then_some(())
+    });
     cluster.kill("node-1");
     drop(plugin);
     cluster.bring_up();
