@@ -17,6 +17,7 @@ pub(crate) mod backup;
 mod bind;
 mod ca_rotation;
 mod change;
+mod client_level;
 mod cluster;
 pub(crate) mod conversion;
 mod cordon;

@@ -20,7 +20,7 @@ pub enum TokenSource {
     File(PathBuf),
 }
 
-/// Adds the token, if there is one, to each call.
+/// Adds the client's schema level and the token, if there is one, to each call.
 #[derive(Clone)]
 pub struct BearerInterceptor(pub(crate) Option<TokenSource>);
 
@@ -55,6 +55,9 @@ impl TokenSource {
 
 impl Interceptor for BearerInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request
+            .metadata_mut()
+            .insert(rpc::SCHEMA_LEVEL_HEADER, proto::SCHEMA_LEVEL.into());
         let Some(token) = &self.0 else {
             return Ok(request);
         };
@@ -78,6 +81,12 @@ mod tests {
         let request = BearerInterceptor(Some(token)).call(Request::new(()))?;
         let value = request.metadata().get("authorization").unwrap();
         Ok(value.to_str().unwrap().to_owned())
+    }
+
+    #[test]
+    fn call_without_a_token_declares_the_schema_level() {
+        let request = BearerInterceptor(None).call(Request::new(())).unwrap();
+        assert!(request.metadata().contains_key(rpc::SCHEMA_LEVEL_HEADER));
     }
 
     #[test]

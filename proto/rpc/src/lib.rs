@@ -29,3 +29,6 @@ pub mod v1 {
 
 /// The service schema as an encoded `google.protobuf.FileDescriptorSet`, used for authorization and strict request parsing.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// The request header in which a client of the API declares its schema level. Older controllers would reject a new field, but ignore a header.
+pub const SCHEMA_LEVEL_HEADER: &str = "bulkhead-schema-level";

@@ -46,6 +46,7 @@ impl Service {
         self.reserve_for_stored(&request.get_ref().items).await?;
         let requester = Requester::from_extensions(request.extensions())?;
         let version = ResponseVersion::from_request(&request);
+        let client_level = super::client_level::from_metadata(request.metadata());
         let mut request = request.into_inner();
         let local_state = || self.node.local_state();
         authorization::certificate_request::record_requester(&mut request.items, &requester.who, local_state);
@@ -67,7 +68,14 @@ impl Service {
             DEFAULT_MANAGER.clone_into(&mut request.manager);
         }
         let request = Arc::new(request);
-        let mut response = self.do_apply(&request, authorized.origin(), &mut findings).await;
+        let checked = match is_kubernetes_request || client_level >= proto::SCHEMA_LEVEL {
+            true => Ok(()),
+            false => Box::pin(self.check_client_level(&request.items, client_level)).await,
+        };
+        let mut response = match checked {
+            Ok(()) => self.do_apply(&request, authorized.origin(), &mut findings).await,
+            Err(status) => Err(status),
+        };
         if let Ok(applied) = &mut response
             && has_custom_resource(&request)
             && let Err(status) = Box::pin(self.convert_results(&request, &version, applied)).await
