@@ -16,8 +16,11 @@ use crate::key::display_key;
 /// Attempts of one update. Status updates cause conflicts too, several times during a rollout.
 pub const ATTEMPTS_MAX: u32 = 16;
 
-/// The refusal of a controller up to schema level 15 for an unknown path in `ApplyItem.empty`.
-const UNKNOWN_EMPTY_FIELD: &str = "is mentioned as empty, but is set or no field";
+/// The refusals of an unknown path in `ApplyItem.empty`, by controllers up to schema level 15 and by later ones.
+const UNKNOWN_EMPTY_FIELD: [&str; 2] = [
+    "is mentioned as empty, but is set or no field",
+    "is listed as empty, but it has a value or is not a field",
+];
 
 /// An apply mode, and the verb that the history records.
 pub type ModeAndVerb<'a> = (ApplyMode, &'a str);
@@ -131,7 +134,7 @@ pub fn new_request_id() -> Result<String, Status> {
 fn remove_unknown_empty_fields(request: &mut ApplyRequest, status: &Status) -> bool {
     let mut is_smaller = false;
     for refusal in Refusals::decode(status.details()).unwrap_or_default().refusals {
-        if refusal.message == UNKNOWN_EMPTY_FIELD
+        if UNKNOWN_EMPTY_FIELD.contains(&refusal.message.as_str())
             && let Some(item) = request.items.get_mut(refusal.item as usize)
             && let Some(index) = item.empty.iter().position(|path| *path == refusal.path)
         {
@@ -150,4 +153,32 @@ fn without_computed_fields(mut object: Object) -> Object {
         model::kinds::namespace::normalize_finalizers(namespace);
     }
     object
+}
+
+#[cfg(test)]
+mod tests {
+    use rpc::v1::Refusal;
+
+    use super::*;
+
+    #[test]
+    fn empty_field_that_a_controller_of_level_20_refuses_is_removed() {
+        let refusals = vec![Refusal {
+            path: "spec.managedBy".to_owned(),
+            message: "is listed as empty, but it has a value or is not a field".to_owned(),
+            ..Refusal::default()
+        }];
+        let status = Status::with_details(
+            Code::InvalidArgument,
+            "",
+            Refusals { refusals }.encode_to_vec().into(),
+        );
+        let mut request = ApplyRequest::default();
+        request.items.push(ApplyItem {
+            empty: vec!["spec.managedBy".to_owned(), "spec.suspend".to_owned()],
+            ..ApplyItem::default()
+        });
+        assert!(remove_unknown_empty_fields(&mut request, &status));
+        assert_eq!(request.items[0].empty, ["spec.suspend"]);
+    }
 }
