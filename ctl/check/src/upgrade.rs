@@ -31,7 +31,7 @@ const ADMISSION: &[Kind] = &[
 const REFERENCED: [Kind; 2] = [Kind::IngressClass, Kind::Namespace];
 
 /// The schema level that introduces each change, the kinds that it affects, and its check.
-const CHECKS: [(u32, &[Kind], Check); 7] = [
+const CHECKS: [(u32, &[Kind], Check); 8] = [
     (17, ROLES, check_secret_access),
     (21, &[Kind::Ingress], ingresses::check_support),
     (21, &[Kind::Ingress], ingresses::check_redirects),
@@ -39,6 +39,7 @@ const CHECKS: [(u32, &[Kind], Check); 7] = [
     (21, &[Kind::BackupRepository], check_repository),
     (21, ADMISSION, check_admission_rules),
     (21, WORKLOADS, check_config_versions),
+    (21, &[Kind::CustomResourceDefinition], check_crd_name),
 ];
 
 /// A change in the meaning of a stored object.
@@ -241,4 +242,23 @@ fn check_config_versions(workload: &Object, _: &[Object]) -> Vec<String> {
     Vec::from_iter(annotations.get(VERSIONS_ANNOTATION).map(|_| {
         format!("its template will lose the annotation {VERSIONS_ANNOTATION}, without a rollout; read status.config instead")
     }))
+}
+
+fn check_crd_name(crd: &Object, _: &[Object]) -> Vec<String> {
+    let name = &object::meta(crd).name;
+    let (plural, group) = name.split_once('.').unwrap_or_default();
+    let is_new = |kind: Kind| {
+        schema_level::for_object(&object::with_key(kind, "", "")) == Feature::InactiveKinds.level()
+    };
+    if Kind::ALL.into_iter().any(|kind| kind.group() == group) {
+        vec![format!(
+            "the built-in API group {group} will hide its objects; export them, and delete the CRD"
+        )]
+    } else if Kind::parse(plural).is_ok_and(is_new) {
+        vec![format!(
+            "`{plural}` will name a built-in kind in ctl and kubectl; write `{name}` in scripts"
+        )]
+    } else {
+        Vec::new()
+    }
 }

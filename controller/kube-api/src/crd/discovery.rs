@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
+use model::Kind;
 use model::crd::{Definition, Definitions, singular, sort_versions_by_priority};
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -21,6 +22,10 @@ fn groups(definitions: &Definitions) -> BTreeMap<&str, Vec<&str>> {
     for definition in definitions.established() {
         let versions = groups.entry(definition.group()).or_default();
         versions.extend(definition.versions().iter().map(|version| version.name()));
+    }
+    // A CRD from an earlier release must not hide a group that has since become built-in.
+    for kind in Kind::ALL {
+        groups.remove(kind.group());
     }
     for versions in groups.values_mut() {
         sort_versions_by_priority(versions);
@@ -145,4 +150,29 @@ fn aggregated_resource(definition: &Arc<Definition>, version: &str) -> Value {
         "responseKind": { "group": definition.group(), "version": version, "kind": names.kind },
         "shortNames": names.short_names, "categories": names.categories, "subresources": Vec::from_iter(parts),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::CustomResourceDefinition;
+
+    use super::*;
+
+    #[test]
+    fn stored_crd_does_not_hide_a_built_in_group() {
+        let text = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: things.example.com}, \
+                    spec: {group: example.com, scope: Cluster, names: {kind: Thing, plural: things}, \
+                    versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]}}";
+        for (group, count) in [("example.com", 1), ("resource.k8s.io", 0)] {
+            let manifest = model::read::manifests("test.yaml", text.as_bytes())
+                .unwrap()
+                .remove(0);
+            let mut crd = model::object::into::<CustomResourceDefinition>(manifest.object).unwrap();
+            crd.metadata.as_mut().unwrap().name = format!("things.{group}");
+            crd.spec.as_mut().unwrap().group = group.to_owned();
+            let mut definitions = Definitions::default();
+            definitions.insert_pending(model::object::from(crd));
+            assert_eq!(groups(&definitions).len(), count, "{group}");
+        }
+    }
 }
