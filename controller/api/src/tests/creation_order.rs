@@ -97,3 +97,16 @@ async fn endpoints_after_their_service_are_accepted_unless_a_lock_would_be_lost(
     let lock = json!({ "metadata": { "annotations": { "leader": "db-0" } } });
     assert_eq!(send_as_admin(&api, "PATCH", &path, lock).await.0, 404);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_headless_service_uses_service_addresses_from_an_earlier_slice() {
+    for (cluster_ip, is_used) in [("", false), ("None", true)] {
+        let one = TestMember::new().await;
+        let api = endpoint_with_roles(&one).await;
+        create(&api, SLICES, slice("staff", "IPv4", "10.96.0.19"), 201).await;
+        let mut web = service(Value::Null);
+        web["spec"]["clusterIP"] = cluster_ip.into();
+        create(&api, SERVICES, web, 201).await;
+        assert_eq!(routes_to_written_addresses(&one), is_used);
+    }
+}

@@ -169,7 +169,8 @@ impl State {
         migrated.collect()
     }
 
-    /// Returns the manual endpoints of a Service.
+    /// Returns the manual endpoints of a Service. If it has a cluster IP, they exclude Service addresses, which validation accepts only
+    /// before that Service exists.
     pub(crate) fn manual_endpoints(&self, service: &ObjectKey) -> Vec<EndpointGroup> {
         let mut all = Vec::new();
         for key in self.services().manual_endpoints.for_service(service) {
@@ -186,7 +187,29 @@ impl State {
                 _ => {}
             }
         }
+        if !all.is_empty()
+            && self.translates_packets(service)
+            && let Some(range) = self.settings().and_then(service_address_range)
+        {
+            let is_service = |text: &String| {
+                text.parse::<Ipv4Addr>()
+                    .is_ok_and(|it| range.contains(&u32::from(it)))
+            };
+            for group in &mut all {
+                group
+                    .endpoints
+                    .retain(|it| !it.addresses.first().is_some_and(is_service));
+            }
+        }
         all
+    }
+
+    /// Whether a key names a Service with a cluster IP.
+    fn translates_packets(&self, service: &ObjectKey) -> bool {
+        let service = self.records.get(service).and_then(super::as_service);
+        service
+            .and_then(|it| it.spec.as_ref())
+            .is_some_and(has_cluster_ip)
     }
 
     /// Whether a Service has manual endpoints for one of its ports, or any if it has no ports.
@@ -248,12 +271,8 @@ impl State {
         object: &Object,
         mut written: impl Iterator<Item = &'a str>,
     ) -> Option<String> {
-        if self.supports(Feature::AnyCreationOrder) {
-            let service = self
-                .records
-                .get(&service_of(object)?)
-                .and_then(super::as_service)?;
-            service.spec.as_ref().filter(|spec| has_cluster_ip(spec))?;
+        if self.supports(Feature::AnyCreationOrder) && !self.translates_packets(&service_of(object)?) {
+            return None;
         }
         let range = service_address_range(self.settings()?)?;
         let inside = written.find(|text| {
