@@ -183,6 +183,8 @@ fn build_objects() -> Vec<Object> {
         &["pods/attach", "pods/exec", "pods/portforward"],
         READ,
     ));
+    // `kubectl patch --subresource` reads the subresource first. The response is the pod, which `view` can read anyway.
+    edit.push(rule(&[""], &["pods/resize"], &["get"]));
     edit.push(rule(&["events.k8s.io"], &["events"], WRITE));
     let mut admin = rules_for_kinds(writes(BuiltinRole::Admin), true, RBAC_VERBS);
     admin.push(rule(
@@ -319,6 +321,7 @@ mod tests {
                 "deployments deployments/scale deployments/status replicasets replicasets/scale replicasets/status",
             ),
             ("edit", read, "secrets"),
+            ("edit", "get", "pods/resize"),
             (
                 "edit",
                 write,
