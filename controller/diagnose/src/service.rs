@@ -1,6 +1,7 @@
 //! Services: whether they have endpoints, and why their pods are not ready.
 
 use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
+use model::kinds::service::routing::PROXY_NAME;
 use model::kinds::service::{EXTERNAL_NAME, format_selector, has_system_class, pod_port};
 use proto::v1::{Pod, Service, ServiceSpec};
 use state::kinds::services::{PortHolder, waits_for_ports};
@@ -15,6 +16,7 @@ const PODS_MAX: usize = 5;
 impl Diagnoser<'_> {
     pub(crate) fn diagnose_service(&self, service: &Service) -> Vec<Cause> {
         let mut causes = self.diagnose_endpoints(service);
+        causes.extend(other_proxy(service));
         causes.extend(self.blocked_ports(service));
         causes.extend(self.waits_for_node_port(service));
         causes.extend(crate::load_balancer::unannounced_address(service));
@@ -114,6 +116,20 @@ impl Diagnoser<'_> {
     }
 }
 
+/// Explains why the nodes do not route a Service.
+fn other_proxy(service: &Service) -> Option<Cause> {
+    let meta = service.metadata.as_ref()?;
+    let proxy = meta.labels.get(PROXY_NAME)?;
+    let subject = format!("service/{}", meta.name);
+    let message =
+        format!("nodes do not route it, because its label {PROXY_NAME} selects the proxy {proxy:?}");
+    let hint = format!(
+        "check that proxy, or run `ctl label {subject} -n {} {PROXY_NAME}-`",
+        meta.namespace
+    );
+    Some(cause(Severity::Info, &subject, "OtherProxy", message).hint(hint))
+}
+
 fn is_terminating(pod: &Pod) -> bool {
     pod.metadata
         .as_ref()
@@ -145,4 +161,18 @@ fn missing_named_ports(subject: &str, spec: &ServiceSpec, pods: &[Pod]) -> Vec<C
             .hint("declare the name in the containers' ports, or set targetPort to a number")
     });
     findings.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_for_another_proxy_is_reported_even_without_a_value() {
+        let mut service = Service::default();
+        assert!(other_proxy(&service).is_none());
+        let labels = &mut service.metadata.get_or_insert_default().labels;
+        labels.insert(PROXY_NAME.to_owned(), String::new());
+        assert!(other_proxy(&service).is_some());
+    }
 }

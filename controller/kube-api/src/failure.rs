@@ -98,16 +98,18 @@ impl Failure {
         );
         // With `Retry-After`, client-go silently retries ten times (rest/with_retry.go). A rejection by a PodDisruptionBudget must reach
         // the user at once, as in Kubernetes.
-        let has_causes = self
-            .0
-            .details
-            .as_ref()
-            .is_some_and(|it| it.contains_key("causes"));
-        if is_busy && !has_causes {
+        if is_busy && !self.has_causes() {
             let second = HeaderValue::from_static("1");
             response.headers_mut().insert(RETRY_AFTER, second);
         }
         response
+    }
+
+    fn has_causes(&self) -> bool {
+        self.0
+            .details
+            .as_ref()
+            .is_some_and(|it| it.contains_key("causes"))
     }
 
     /// Kubernetes' generic errors have empty details (apimachinery, pkg/api/errors, `NewGenericServerResponse`).
@@ -279,6 +281,11 @@ impl Failure {
 
     /// Names the object that has failed validation.
     fn about_invalid(mut self, group: &str, kind: &str, name: &str) -> Self {
+        // For a named object, kubectl prints only the causes and not the message (kubectl/pkg/cmd/util/helpers.go, `checkErr`).
+        if !self.has_causes() {
+            let cause = json!({ "reason": "FieldValueInvalid", "message": self.0.message, "field": "<nil>" });
+            self = self.with_detail("causes", vec![cause]);
+        }
         let dot = if group.is_empty() { "" } else { "." };
         self.0.message = format!("{kind}{dot}{group} {name:?} is invalid: {}", self.0.message);
         // Unlike in other errors, the detail `kind` is the kind and not the plural resource name: kubectl prints `The Deployment "web" is
@@ -432,6 +439,13 @@ mod tests {
             ..Refusal::default()
         }];
         Status::with_details(code, message, Refusals { refusals }.encode_to_vec().into())
+    }
+
+    #[test]
+    fn invalid_object_has_a_cause_even_if_no_field_is_named() {
+        let error = refused(Code::InvalidArgument, "", "Invalid", "needs schema level 21");
+        let status = WEB.translate_error(error).status();
+        assert_eq!(status["details"]["causes"][0]["message"], "needs schema level 21");
     }
 
     #[test]
