@@ -1,5 +1,6 @@
 //! Binds a claim to the CSI volume that a restore has filled through a temporary claim.
 
+use model::kinds::persistent_volume::RETAIN;
 use model::{Kind, csi, object};
 use proto::state::v1::{AdoptVolume, ReplaceVolume};
 use proto::v1::PersistentVolume;
@@ -60,6 +61,15 @@ impl ApplyContext {
             &adoption.temporary_claim,
         ));
         if let Some(mut previous) = previous {
+            // An administrator may have protected the claim's data, although its class has the policy `Delete`.
+            if previous
+                .spec
+                .iter()
+                .any(|spec| spec.persistent_volume_reclaim_policy == RETAIN)
+            {
+                let spec = volume.spec.get_or_insert_default();
+                RETAIN.clone_into(&mut spec.persistent_volume_reclaim_policy);
+            }
             // Its provisioner applies the reclaim policy.
             RELEASED.clone_into(&mut previous.status.get_or_insert_default().phase);
             let released = object::from(previous);

@@ -4,10 +4,13 @@
 use std::time::Duration;
 
 use leader::Write;
+use model::kinds::persistent_volume::RETAIN;
 use model::kinds::volume_operations::{RestoreMode, STOPPING_PODS, source_claim};
 use model::object;
 use proto::state::v1::{AdoptVolume, Transaction};
-use proto::v1::{BoundVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, VolumeRestoreSpec};
+use proto::v1::{
+    BoundVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass, VolumeRestoreSpec,
+};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{BackupJobResult, ResticRepository, RestoreSnapshot, SnapshotQuery};
 use state::State;
@@ -151,7 +154,51 @@ fn temporary_claim(operation: &Operation, name: &str) -> Result<PersistentVolume
              deleted: restore into a claim of another class with --from"
         )));
     }
+    if state.class_of(&temporary).is_some_and(shares_directory) {
+        return Err(Failure::Permanent(format!(
+            "a restore needs a separate volume, but the StorageClass of pvc/{name} gives its claims the same subDir: restore into a \
+             claim of another class with --from"
+        )));
+    }
     Ok(temporary)
+}
+
+/// Whether the claims of a namespace get one directory, which the driver deletes with any of their volumes (csi-driver-nfs,
+/// pkg/nfs/controllerserver.go, newNFSVolume and DeleteVolume).
+fn shares_directory(class: &StorageClass) -> bool {
+    class.parameters.iter().any(|(key, value)| {
+        let is_unique = value.is_empty()
+            || value.contains("${pvc.metadata.name}")
+            || value.contains("${pv.metadata.name}");
+        key.eq_ignore_ascii_case("subDir") && !is_unique
+    })
+}
+
+/// Fails if the volume of the temporary claim has files. They belong to another claim, so the driver must not delete that volume.
+async fn require_separate_storage(
+    operation: &Operation,
+    worker: &Worker,
+    temporary: &str,
+) -> Result<(), Failure> {
+    let check = Action::RequireEmpty(BoundVolume::default());
+    match worker.call(&*operation.cluster, check, None).await {
+        Ok(_) => return Ok(()),
+        Err(status) if status.code() == Code::AlreadyExists => {}
+        Err(status) => return Err(status.into()),
+    }
+    let state = operation.cluster.state();
+    let volume = CsiClaim::find(&state, operation.key.namespace(), temporary)?.volume;
+    let mut volume = volume.cloned().ok_or_else(super::cancelled)?;
+    let spec = volume.spec.get_or_insert_default();
+    RETAIN.clone_into(&mut spec.persistent_volume_reclaim_policy);
+    let volume = object::from(volume);
+    let message = format!(
+        "the new volume pv/{} already has files, so it is retained and nothing was restored: use a StorageClass that gives each claim \
+         its own storage",
+        object::meta(&volume).name
+    );
+    operation.commit(Write::put(volume).into(), |_| {}).await?;
+    Err(Failure::Permanent(message))
 }
 
 /// Fails if the claim's current volume has files. This needs no repository, so a wrong one never holds the pods of a volume with data.
@@ -247,6 +294,7 @@ async fn fill(
     };
     let (mut worker, _slot) = start_worker(operation, spec, access, node).await?;
     worker.published = Some(mounts::mount(operation, temporary, &worker.node, MountMode::ReadWrite).await?);
+    require_separate_storage(operation, &worker, temporary).await?;
     let (_, volume_uid) = binding(operation, temporary)?;
     let action = Action::Restore(RestoreSnapshot {
         snapshot: Some(SnapshotQuery { id: id.to_owned() }),

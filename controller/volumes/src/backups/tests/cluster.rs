@@ -47,6 +47,8 @@ pub(super) struct TestCluster {
     pub(super) repository_id: Mutex<&'static str>,
     /// Whether the volumes have files.
     pub(super) has_files: Mutex<bool>,
+    /// Whether the new CSI volume of a restore has the files of the other volumes.
+    pub(super) shares_storage: Mutex<bool>,
     /// The error of every job on a repository.
     pub(super) failure: Mutex<Option<Status>>,
     /// The number of commits after which one is applied but reported as failed.
@@ -67,6 +69,7 @@ impl TestCluster {
             snapshots: Mutex::default(),
             repository_id: Mutex::new("restic-id"),
             has_files: Mutex::new(true),
+            shares_storage: Mutex::new(false),
             failure: Mutex::default(),
             lost_reply: Mutex::default(),
             user: Mutex::new("admin"),
@@ -265,7 +268,11 @@ impl Cluster for TestCluster {
         };
         let (path, action) = (job.repository.unwrap().path, job.action.unwrap());
         let result = self.simulate(&path, &action);
+        let is_new = job
+            .published
+            .is_some_and(|it| it.name.starts_with("volume-restore-"));
         let failure = match action {
+            Action::RequireEmpty(_) if is_new && !*self.shares_storage.lock().unwrap() => None,
             Action::RequireEmpty(_) => self
                 .has_files
                 .lock()

@@ -9,7 +9,7 @@ use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Bind, BindClaim, DeleteOp, RaiseLevel, Remove, Restore};
-use proto::v1::{BackupRepository, Condition, Node, Pod};
+use proto::v1::{BackupRepository, Condition, Node, PersistentVolume, Pod};
 use state::key::ObjectKey;
 use testkit_state::csi::{CLAIM, DRIVER, REVOKING_DRIVER, pod, report, write_status};
 use tokio::time::sleep;
@@ -24,6 +24,10 @@ const CLASS: &str = "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadat
 
 /// Returns a cluster in which the claim `data` is bound. Of its two nodes, only n1 has the driver.
 fn with_claim(claim: &str) -> Arc<TestCluster> {
+    with_class_and_claim(CLASS, claim)
+}
+
+fn with_class_and_claim(class: &str, claim: &str) -> Arc<TestCluster> {
     let cluster = with_repository(HOURLY);
     cluster.join("n2");
     for name in ["n1", "n2"] {
@@ -35,7 +39,7 @@ fn with_claim(claim: &str) -> Arc<TestCluster> {
         }];
         cluster.write(Write::status(object::from(node)).into());
     }
-    cluster.create(&[REVOKING_DRIVER, CLASS, claim].join("\n---\n"));
+    cluster.create(&[REVOKING_DRIVER, class, claim].join("\n---\n"));
     execute(&cluster, Op::ReportCsi(report(&cluster.state(), "n1", &[])));
     reconcile(&cluster);
     cluster
@@ -75,7 +79,8 @@ fn reconcile(cluster: &TestCluster) {
             let (name, spec) = (key.name(), claim.spec.as_ref().unwrap());
             cluster.create(&format!(
                 "{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: {name}, annotations: {{pv.kubernetes.io/provisioned-by: {DRIVER}}}}}, \
-                 spec: {{storageClassName: csi, capacity: {{storage: 1Gi}}, accessModes: {:?}, volumeMode: {}, csi: {{driver: {DRIVER}, volumeHandle: {name}}}}}}}",
+                 spec: {{persistentVolumeReclaimPolicy: Delete, \
+                 storageClassName: csi, capacity: {{storage: 1Gi}}, accessModes: {:?}, volumeMode: {}, csi: {{driver: {DRIVER}, volumeHandle: {name}}}}}}}",
                 spec.access_modes, spec.volume_mode
             ));
             execute(
@@ -141,6 +146,17 @@ fn volume_name(cluster: &TestCluster) -> String {
         .clone()
         .unwrap()
         .volume_name
+}
+
+/// Returns the reclaim policies of the volumes that restores have provisioned.
+fn new_reclaim_policies(cluster: &TestCluster) -> Vec<String> {
+    let state = cluster.state();
+    let volumes = state.entries(Kind::PersistentVolume, None, None);
+    volumes
+        .filter(|(key, _)| key.name().starts_with("volume-restore-"))
+        .filter_map(|(_, record)| record.typed::<PersistentVolume>()?.spec.clone())
+        .map(|spec| spec.persistent_volume_reclaim_policy)
+        .collect()
 }
 
 #[track_caller]
@@ -334,4 +350,54 @@ async fn cluster_restore_keeps_the_temporary_claim() {
         restored.entries(Kind::PersistentVolumeClaim, None, None).count(),
         3
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_keeps_the_reclaim_policy_retain() {
+    for policy in ["Retain", "Delete"] {
+        let cluster = with_claim(CLAIM);
+        let mut volume = cluster.state().volume("data").unwrap().clone();
+        policy.clone_into(&mut volume.spec.as_mut().unwrap().persistent_volume_reclaim_policy);
+        cluster.write(Write::put(object::from(volume)).into());
+        keep_reconciling(&cluster);
+        cluster.lead();
+        let status = restore(&cluster, "claimName: data, mode: Overwrite").await;
+        assert_eq!(status.phase, "Succeeded", "{status:?}");
+        assert_eq!(new_reclaim_policies(&cluster), [policy]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_volume_with_files_is_retained() {
+    let cluster = with_claim(CLAIM);
+    *cluster.shares_storage.lock().unwrap() = true;
+    keep_reconciling(&cluster);
+    cluster.lead();
+    let status = restore(&cluster, "claimName: data, mode: Overwrite").await;
+    assert!(
+        status.phase == "Failed" && status.message.contains("is retained"),
+        "{status:?}"
+    );
+    assert_eq!(new_reclaim_policies(&cluster), ["Retain"]);
+    assert_eq!(volume_name(&cluster), "data");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_provisions_nothing_in_a_shared_directory() {
+    for (directory, phase, volumes) in [
+        ("app", "Failed", 0),
+        ("${pvc.metadata.namespace}", "Failed", 0),
+        ("app/${pvc.metadata.name}", "Succeeded", 1),
+    ] {
+        let class = CLASS.replace(
+            "provisioner",
+            &format!("parameters: {{subdir: '{directory}'}}, provisioner"),
+        );
+        let cluster = with_class_and_claim(&class, CLAIM);
+        keep_reconciling(&cluster);
+        cluster.lead();
+        let status = restore(&cluster, "claimName: data, mode: Overwrite").await;
+        assert_eq!(status.phase, phase, "{status:?}");
+        assert_eq!(new_reclaim_policies(&cluster).len(), volumes);
+    }
 }
