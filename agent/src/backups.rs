@@ -62,8 +62,8 @@ impl JobRunner<'_> {
         if let Some(Action::RequireEmpty(volume)) = &self.job.action {
             if let Some(volume) = &self.job.published {
                 let reader = published::open(self.node, volume).await?;
-                return spawn_job(move || require_no_files(&reader).map(|()| BackupJobResult::default()))
-                    .await;
+                let check = spawn_job(move || require_no_files(&reader).map(|()| BackupJobResult::default()));
+                return self.while_responsive(check).await;
             }
             let (node, volume) = (self.node.clone(), volume.clone());
             return spawn_job(move || require_empty(&node, &volume).map(|()| BackupJobResult::default()))
@@ -166,13 +166,13 @@ impl JobRunner<'_> {
     /// Fills a new CSI volume. After a failure, the controller deletes the volume.
     async fn restore_published(&self, volume: &PublishedVolume) -> Result<BackupJobResult, Status> {
         let volume = published::open(self.node, volume).await?;
-        let volume = spawn_job(move || match require_no_files(&volume) {
+        let check = spawn_job(move || match require_no_files(&volume) {
             Err(status) if status.code() == Code::AlreadyExists => Err(Status::failed_precondition(
                 "the new volume already has files, so nothing was restored: use a StorageClass that gives each claim its own storage",
             )),
             checked => checked.map(|()| volume),
-        })
-        .await?;
+        });
+        let volume = self.while_responsive(check).await?;
         let start = Start {
             volume: descriptor_path(volume.root()),
             ..Start::default()
@@ -180,13 +180,17 @@ impl JobRunner<'_> {
         let result = self
             .run_worker(start, Role::None, &volume.job().cancellation())
             .await;
-        spawn_job(move || {
+        let sync = spawn_job(move || {
             let result = result?;
             rustix::fs::syncfs(volume.root())
                 .map_err(|error| Status::unavailable(format!("failed to sync the new volume: {error}")))?;
             Ok(result)
-        })
-        .await
+        });
+        self.while_responsive(sync).await
+    }
+
+    async fn while_responsive<T>(&self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        published::while_responsive(self.node, self.job.published.as_ref(), work).await
     }
 
     /// Returns after the worker has exited. `revocation` is cancelled when the volume is no longer available to the job.
@@ -198,7 +202,7 @@ impl JobRunner<'_> {
     ) -> Result<BackupJobResult, Status> {
         let mut worker = Worker::spawn(start.job.insert(self.job.clone()))?;
         let result = tokio::select! {
-            result = self.converse(&mut worker, &start, role) => result,
+            result = self.while_responsive(Box::pin(self.converse(&mut worker, &start, role))) => result,
             () = self.cancellation.cancelled() => Err(cancelled()),
             () = revocation.cancelled() => Err(Status::unavailable("the volume is being deleted or unmounted, or a newer job has taken it over")),
         };

@@ -3,16 +3,23 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_csi::{VolumeKind, target_path};
 use base::error_chain;
 use rpc::v1::PublishedVolume;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::pod::NodeContext;
 use crate::volumes::{VolumeReader, spawn_job};
+
+/// The pause between two probes of a job's volume.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time limit of a probe. It is generous, because the job's own transfer can saturate the server.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pod's teardown cancels the job of the result, and waits until it is dropped.
 pub(super) async fn open(node: &Arc<NodeContext>, volume: &PublishedVolume) -> Result<VolumeReader, Status> {
@@ -28,6 +35,46 @@ pub(super) async fn open(node: &Arc<NodeContext>, volume: &PublishedVolume) -> R
     spawn_job(move || match open_mount(&path, &target) {
         Ok(root) => Ok(VolumeReader::new(root, job)),
         Err(error) => Err(unmounted(error.to_string())),
+    })
+    .await
+}
+
+/// Abandons `work` if the server of the job's CSI volume stops responding. A node runs only a few jobs at once, so a blocked job would
+/// delay the backups and restores of all other volumes.
+pub(super) async fn while_responsive<T>(
+    node: &NodeContext,
+    volume: Option<&PublishedVolume>,
+    work: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let Some(volume) = volume else { return work.await };
+    let target = target_path(&volume.pod_uid, &volume.name, VolumeKind::Filesystem);
+    let path = node.settings.kubelet_dir.path().join(target);
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = wait_for_outage(move || probe(path.clone())) => Err(Status::unavailable(format!(
+            "the file system of pv/{} does not respond; check its server",
+            volume.name
+        ))),
+    }
+}
+
+/// Returns once a probe has timed out. An error is also a response.
+async fn wait_for_outage<F: Future>(mut probe: impl FnMut() -> F) {
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        if timeout(PROBE_TIMEOUT, probe()).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Calls statfs(2), which network and FUSE file systems send to their server.
+async fn probe(path: PathBuf) -> Result<(), Status> {
+    spawn_job(move || {
+        rustix::fs::statfs(&path)
+            .map(drop)
+            .map_err(|error| Status::unavailable(error.to_string()))
     })
     .await
 }
@@ -64,6 +111,21 @@ fn check_mount(table: &str, id: &str, target: &Path) -> Result<(), &'static str>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_server_is_an_outage_and_a_slow_one_is_not() {
+        let limit = 10 * PROBE_TIMEOUT;
+        assert!(
+            timeout(limit, wait_for_outage(|| sleep(PROBE_TIMEOUT / 2)))
+                .await
+                .is_err()
+        );
+        assert!(
+            timeout(limit, wait_for_outage(std::future::pending::<()>))
+                .await
+                .is_ok()
+        );
+    }
 
     #[test]
     fn bare_mount_point_and_bare_staging_directory_are_not_volumes() {
