@@ -5,19 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use client::volume_operations;
 use model::kinds::persistent_volume::is_provisioned;
 use model::kinds::volume_operations::{
-    CLUSTER_TAG, OPTIONAL_RESTORE_ANNOTATION, Phase, RestoreMode, SHARED_NAMESPACE, source_claim, status,
+    CLUSTER_TAG, LIVE, OPTIONAL_RESTORE_ANNOTATION, Phase, RestoreMode, SHARED_NAMESPACE, source_claim,
+    status,
 };
-use model::{Kind, object};
+use model::{Kind, csi, object};
 use proto::v1::{
-    Object, PersistentVolume, PersistentVolumeClaim, VolumeBackup, VolumeBackupSpec, VolumeRestore,
+    Object, PersistentVolume, PersistentVolumeClaim, Pod, VolumeBackup, VolumeBackupSpec, VolumeRestore,
     VolumeRestoreSpec,
 };
 use state::State;
+use state::kinds::storage::claim_names;
 use state::record::{Record, controller_ref, millis};
 
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
-use crate::output::Output;
+use crate::output::{Output, sanitize_cell};
+
+/// The annotation with which an external provisioner marks its volumes.
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 /// The snapshots that a cluster restore uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -33,12 +38,16 @@ pub(crate) enum SnapshotChoice {
 pub(crate) struct RecordedVolumes {
     /// The restore of each claim that has a snapshot, with its namespace.
     restores: Vec<(String, VolumeRestoreSpec)>,
+    /// The same for CSI volumes. They are only verified, because their data outlives the cluster, and the restore hold forbids their mounts.
+    csi_restores: Vec<(String, VolumeRestoreSpec)>,
+    /// The namespace and name of each claim whose volume a cluster backup cannot include.
+    omitted: Vec<(String, String)>,
     /// The namespace and name of each other claim that may have been backed up after the cluster.
     unrecorded: Vec<(String, String)>,
-    /// The claims that have data on a node and no snapshot, as NAMESPACE/NAME.
+    /// The claims that have data and no snapshot, as NAMESPACE/NAME.
     pub(crate) without_snapshot: Vec<String>,
     /// The claims in terminating namespaces, as `pvc/NAME in NAMESPACE`.
-    pub(crate) skipped: Vec<String>,
+    skipped: Vec<String>,
 }
 
 /// The last snapshot that each claim was backed up to or restored from, by namespace and name.
@@ -118,9 +127,13 @@ impl RecordedVolumes {
                 .typed::<PersistentVolumeClaim>()
                 .filter(|claim| is_lasting(claim));
             let volume = claim.and_then(|claim| state.bound_volume(claim));
-            let Some(volume) = volume.filter(|volume| has_local_data(volume)) else {
+            let Some(volume) = volume.filter(|volume| has_local_data(volume) || has_csi_files(volume)) else {
                 if claim.is_some() && volume.is_none_or(is_provisioned) {
                     volumes.add_unrecorded(state, key.namespace(), key.name());
+                } else if claim.is_some() {
+                    volumes
+                        .omitted
+                        .push((key.namespace().to_owned(), key.name().to_owned()));
                 }
                 continue;
             };
@@ -129,7 +142,9 @@ impl RecordedVolumes {
                 .as_ref()
                 .and_then(|meta| meta.creation_timestamp.as_ref());
             let Some(snapshot) = last.find(key.namespace(), key.name(), millis(created)) else {
-                volumes.add_unrecorded(state, key.namespace(), key.name());
+                if has_local_data(volume) {
+                    volumes.add_unrecorded(state, key.namespace(), key.name());
+                }
                 volumes
                     .without_snapshot
                     .push(format!("{}/{}", key.namespace(), key.name()));
@@ -142,9 +157,44 @@ impl RecordedVolumes {
                 path: snapshot.path.to_owned(),
                 ..VolumeRestoreSpec::default()
             };
-            volumes.restores.push((key.namespace().to_owned(), spec));
+            let restores = match has_local_data(volume) {
+                true => &mut volumes.restores,
+                false => &mut volumes.csi_restores,
+            };
+            restores.push((key.namespace().to_owned(), spec));
         }
         volumes
+    }
+
+    /// Reports the claims for which [`Self::operations`] builds no operation by design.
+    pub(crate) fn note_exceptions(&self, mode: RestoreMode, choice: SnapshotChoice, out: &mut Output) {
+        for claim in &self.skipped {
+            note_skipped_claim(claim, out);
+        }
+        for (namespace, claim) in &self.omitted {
+            note_omitted_claim(namespace, claim, out);
+        }
+        for (namespace, spec) in self.csi_restores.iter().filter(|_| mode != RestoreMode::Verify) {
+            // A tenant chooses the path, and an administrator pastes the command into a shell.
+            let path = match spec.path.as_str() {
+                "" => String::new(),
+                path => format!("'{}'", sanitize_cell(path).replace('\'', r"'\''")),
+            };
+            let mut flags = vec![("--repository", &spec.repository)];
+            if choice == SnapshotChoice::Recorded {
+                flags.extend([("--snapshot", &spec.snapshot), ("--path", &path)]);
+            }
+            flags.retain(|(_, value)| !value.is_empty());
+            let flags = String::from_iter(
+                flags
+                    .iter()
+                    .flat_map(|(flag, value)| [" ", *flag, " ", value.as_str()]),
+            );
+            out.note(format_args!(
+                "pvc/{0} in {namespace} keeps its CSI volume. If that volume's data is lost, run `ctl volume restore {0} -n {namespace} --overwrite{flags}`",
+                spec.claim_name
+            ));
+        }
     }
 
     /// An optional restore needs a default BackupRepository.
@@ -158,7 +208,8 @@ impl RecordedVolumes {
 
     /// Builds a VolumeRestore for each claim with a snapshot.
     pub(crate) fn operations(&self, mode: RestoreMode, choice: SnapshotChoice) -> Vec<Object> {
-        let operations = self.restores.iter().map(|(namespace, recorded)| {
+        let verified = self.csi_restores.iter().filter(|_| mode == RestoreMode::Verify);
+        let operations = self.restores.iter().chain(verified).map(|(namespace, recorded)| {
             let mut spec = recorded.clone();
             mode.as_str().clone_into(&mut spec.mode);
             if choice == SnapshotChoice::Latest {
@@ -187,7 +238,7 @@ impl RecordedVolumes {
     }
 }
 
-/// Builds a verified VolumeBackup for each claim that has data on a node, and notes the claims whose data is elsewhere.
+/// Builds a verified VolumeBackup for each claim that has files in a built-in or provisioned CSI volume, and notes the other claims.
 pub(crate) async fn backups(
     cluster: &Cluster,
     repository: &str,
@@ -208,6 +259,12 @@ pub(crate) async fn backups(
         BTreeSet::from_iter(selected.map(|it| object::meta(it).name.as_str()))
     };
     let (local, foreign) = (names(has_local_data), names(|volume| !is_provisioned(volume)));
+    let csi_volumes = names(has_csi_files);
+    let pods = match csi_volumes.is_empty() {
+        true => Vec::new(),
+        false => list(Kind::Pod).await?,
+    };
+    let nodes = nodes_by_claim(&pods);
     let mut terminating = list(Kind::Namespace).await?;
     terminating.retain(|it| object::meta(it).deletion_timestamp.is_some());
     let mut backups = Vec::new();
@@ -225,20 +282,28 @@ pub(crate) async fn backups(
             .any(|it| object::meta(it).name == meta.namespace)
         {
             note_skipped_claim(&format!("pvc/{} in {}", meta.name, meta.namespace), out);
-        } else if local.contains(volume) {
+        } else if local.contains(volume) || csi_volumes.contains(volume) {
+            let mut consistency = String::new();
+            let is_shared =
+                spec.is_some_and(|spec| spec.access_modes.iter().any(|mode| mode.ends_with("Many")));
+            let key = (meta.namespace.clone(), meta.name.clone());
+            if is_shared && nodes.get(&key).is_some_and(|nodes| nodes.len() > 1) {
+                LIVE.clone_into(&mut consistency);
+                out.note(format_args!(
+                    "warning: pvc/{} in {} is backed up without a freeze, because its pods are on several nodes",
+                    meta.name, meta.namespace
+                ));
+            }
             let spec = VolumeBackupSpec {
+                consistency,
                 claim_name: meta.name.clone(),
                 repository: repository.to_owned(),
                 tag: CLUSTER_TAG.to_owned(),
                 verify: true,
-                ..VolumeBackupSpec::default()
             };
             backups.push(volume_operations::backup(&meta.namespace, spec));
         } else if foreign.contains(volume) {
-            out.note(format_args!(
-                "warning: the data of pvc/{} in {} is not included, because Bulkhead did not provision its volume; `ctl volume backup` and schedules cover CSI volumes",
-                meta.name, meta.namespace
-            ));
+            note_omitted_claim(&meta.namespace, &meta.name, out);
         }
     }
     Ok(backups)
@@ -256,6 +321,48 @@ pub(crate) fn is_optional(restore: &Object) -> bool {
     object::meta(restore)
         .annotations
         .contains_key(OPTIONAL_RESTORE_ANNOTATION)
+}
+
+fn note_omitted_claim(namespace: &str, claim: &str, out: &mut Output) {
+    out.note(format_args!(
+        "warning: the data of pvc/{claim} in {namespace} is not included, because its volume is static, a raw block device, or neither built-in nor CSI"
+    ));
+}
+
+/// Returns the nodes of the unfinished pods of each claim, by the claim's namespace and name.
+fn nodes_by_claim(pods: &[Object]) -> BTreeMap<(String, String), BTreeSet<&str>> {
+    let mut nodes = BTreeMap::<_, BTreeSet<_>>::new();
+    for listed in pods {
+        let pod = object::of::<Pod>(listed).filter(|pod| {
+            pod.status
+                .iter()
+                .all(|it| !matches!(it.phase.as_str(), "Succeeded" | "Failed"))
+        });
+        let Some(spec) = pod
+            .and_then(|pod| pod.spec.as_ref())
+            .filter(|spec| !spec.node_name.is_empty())
+        else {
+            continue;
+        };
+        let meta = object::meta(listed);
+        for claim in claim_names(spec, &meta.name) {
+            nodes
+                .entry((meta.namespace.clone(), claim))
+                .or_default()
+                .insert(spec.node_name.as_str());
+        }
+    }
+    nodes
+}
+
+/// Whether a CSI driver has provisioned the volume, with a file system.
+fn has_csi_files(volume: &PersistentVolume) -> bool {
+    csi::source(volume).is_some()
+        && volume.spec.iter().all(|spec| spec.volume_mode != csi::BLOCK)
+        && volume
+            .metadata
+            .iter()
+            .any(|meta| meta.annotations.contains_key(PROVISIONED_BY))
 }
 
 fn has_local_data(volume: &PersistentVolume) -> bool {
@@ -283,6 +390,17 @@ mod tests {
         status.completion_time = Some(timestamp(time_ms));
         status.snapshot = snapshot.to_owned();
         operation
+    }
+
+    #[test]
+    fn csi_volume_is_verified_but_not_restored() {
+        let volumes = RecordedVolumes {
+            csi_restores: vec![("shop".to_owned(), VolumeRestoreSpec::default())],
+            ..RecordedVolumes::default()
+        };
+        let counts = [RestoreMode::Verify, RestoreMode::IfEmpty]
+            .map(|mode| volumes.operations(mode, SnapshotChoice::Recorded).len());
+        assert_eq!(counts, [1, 0]);
     }
 
     #[test]

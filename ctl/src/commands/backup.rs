@@ -296,9 +296,7 @@ pub(crate) async fn verify(
     }
     let volumes = recorded_volumes(&checked)?;
     let operations = volumes.operations(RestoreMode::Verify, SnapshotChoice::Recorded);
-    for claim in &volumes.skipped {
-        volumes::note_skipped_claim(claim, out);
-    }
+    volumes.note_exceptions(RestoreMode::Verify, SnapshotChoice::Recorded, out);
     let verified = follow::submit_each(&open()?, operations, &WaitArgs::default(), out).await?;
     let missing = volumes.without_snapshot.iter();
     let missing =
@@ -383,9 +381,7 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     let Some((volumes, choice)) = volumes else {
         return Ok(());
     };
-    for claim in &volumes.skipped {
-        volumes::note_skipped_claim(claim, out);
-    }
+    volumes.note_exceptions(RestoreMode::IfEmpty, choice, out);
     let exception = match choice {
         SnapshotChoice::Recorded => "",
         SnapshotChoice::Latest => " unless a VolumeRestore below finds a later one",

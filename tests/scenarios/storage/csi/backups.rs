@@ -167,6 +167,30 @@ fn unused_claim_migrates_from_a_local_volume_and_back_with_its_owners() {
 }
 
 #[test]
+fn cluster_backup_includes_the_files_of_a_csi_volume() {
+    if !can_run(
+        "cluster_backup_includes_the_files_of_a_csi_volume",
+        &["ip", "nft"],
+    ) {
+        return;
+    }
+    let fixture = start(1);
+    let cluster = &fixture.cluster;
+    start_database(cluster);
+    let [file, key] =
+        ["cluster.backup", "backup.key"].map(|name| cluster.directory().join(name).display().to_string());
+    let verify = format!("cluster verify {file} --key-file {key} --volumes");
+    ctl(cluster, &format!("cluster backup {file} --new-key-file {key}"));
+    assert_fails(cluster, &verify, "no snapshot of the claim default/data");
+    ctl(
+        cluster,
+        &format!("cluster backup {file} --force --key-file {key} --volumes"),
+    );
+    let report = ctl(cluster, &verify);
+    assert!(report.contains("read back: 1"), "{report}");
+}
+
+#[test]
 fn hanging_driver_and_lost_node_leak_nothing() {
     if !can_run("hanging_driver_and_lost_node_leak_nothing", &["ip", "nft"]) {
         return;
