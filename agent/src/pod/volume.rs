@@ -407,17 +407,19 @@ impl<'a> PodVolumes<'a> {
             let volume = volume.ok_or_else(|| VolumeError::Unknown {
                 name: mount.name.clone(),
             })?;
-            mounts.push(self.mount(volume, mount, &mut open_fds)?);
+            mounts.push(self.mount(container, volume, mount, &mut open_fds)?);
         }
         Ok((mounts, open_fds))
     }
 
     fn mount(
         &self,
+        container: &Container,
         volume: &Volume,
         mount: &VolumeMount,
         open_fds: &mut Vec<OwnedFd>,
     ) -> Result<Mount, VolumeError> {
+        let has_all_devices = !self.has_user_namespace && super::oci::security::is_privileged(container);
         let mut options = vec!["rbind"];
         let mut source = self.paths.volume(&volume.name);
         let ownership = FileOwnership::for_volume(volume);
@@ -445,6 +447,8 @@ impl<'a> PodVolumes<'a> {
                 read_only = true;
                 options.extend(["nodev", "nosuid"]);
             }
+            // Rook passes the device node of a raw block volume to its privileged container through an emptyDir.
+            VolumeType::EmptyDir(_) if has_all_devices => options.push("dev"),
             VolumeType::EmptyDir(_) | VolumeType::Config | VolumeType::Projected => options.push("nodev"),
         }
         options.insert(1, propagation::mount_option(&mount.mount_propagation, &source)?);

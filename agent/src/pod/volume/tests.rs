@@ -344,6 +344,16 @@ fn config_mounts_are_read_only_and_host_paths_are_idmapped() {
         ]
     );
     assert_eq!(mounts[0].source().as_deref(), Some(Path::new("/srv")));
+    let on_host = PodVolumes {
+        has_user_namespace: false,
+        ..volumes
+    };
+    for (privileged, option) in [(false, "nodev"), (true, "dev")] {
+        let mut container = container.clone();
+        container.security_context.get_or_insert_default().privileged = Some(privileged);
+        let (mounts, _) = on_host.mounts(&container).unwrap();
+        assert_eq!(mounts[2].options().as_ref().unwrap()[2], option);
+    }
     let unknown = Container {
         volume_mounts: vec![VolumeMount {
             name: "none".into(),
