@@ -110,7 +110,8 @@ impl Diagnoser<'_> {
                 message,
             ));
         }
-        if !causes.is_empty() && !ended {
+        // The teardown of volumes can fail after the containers have exited.
+        if !causes.is_empty() && (!ended || meta.deletion_timestamp.is_some()) {
             causes.extend(self.warnings(&subject, &meta.uid, &causes));
         }
         causes
@@ -184,17 +185,26 @@ impl Diagnoser<'_> {
         causes
     }
 
-    /// Names the pods that are being preempted for this pod.
+    /// Names the pods that are being preempted for this pod, and counts those of other namespaces.
     fn preemption_cause(&self, subject: &str, pod: &Pod, node: &str) -> Cause {
         let meta = pod.metadata.clone().unwrap_or_default();
-        let own = format!("{}/{} ", meta.namespace, meta.name);
+        let own = [
+            format!("{}/{} ", meta.namespace, meta.name),
+            format!("pod {} ", meta.uid),
+        ];
         let ends_for_it = |other: &Pod| {
             let conditions = other.status.as_ref().map_or(&[][..], |status| &status.conditions);
             let preempted = preemption_condition(conditions);
-            preempted.is_some_and(|condition| condition.message.starts_with(&own))
+            preempted.is_some_and(|condition| own.iter().any(|name| condition.message.starts_with(name)))
         };
         let ending = self.state.pods_on(node).filter(ends_for_it);
-        let ending: Vec<String> = ending.filter_map(|pod| Some(pod.metadata?.name)).collect();
+        let (local, foreign): (Vec<_>, Vec<_>) = ending
+            .filter_map(|pod| pod.metadata)
+            .partition(|it| it.namespace == meta.namespace);
+        let mut ending = Vec::from_iter(local.into_iter().map(|it| it.name));
+        if !foreign.is_empty() {
+            ending.insert(0, format!("{} in other namespaces", foreign.len()));
+        }
         let message = match ending.as_slice() {
             [] => format!(
                 "no node had capacity; lower-priority pods on {node} were preempted, and it is about to be scheduled there"

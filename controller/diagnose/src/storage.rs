@@ -176,7 +176,10 @@ impl Diagnoser<'_> {
                 vec![self.data_location(&subject, volume, &pods.collect::<Vec<_>>())]
             }
             (false, "Released") => {
-                let message = format!("{claim} was deleted, and its data are kept");
+                let message = match self.state.has_uid(&owner.uid) {
+                    true => format!("a restore gave {claim} a new volume, and the previous data are kept"),
+                    false => format!("{claim} was deleted, and its data are kept"),
+                };
                 let hint = format!(
                     "`ctl patch pv/{0} -p '{{\"spec\": {{\"claimRef\": null}}}}'` gives them to a claim with spec.volumeName: {0}",
                     meta.name

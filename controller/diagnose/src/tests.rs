@@ -19,6 +19,7 @@ use super::*;
 
 mod csi_volumes;
 mod deletions;
+mod storage_events;
 mod workloads;
 
 const NOW_MS: i64 = 1_700_000_000_000;
