@@ -104,11 +104,21 @@ fn plugin_type(spec: &PodSpec, container: &Container) -> Option<&'static str> {
     if is_device_plugin(spec, container) {
         Some("container_device_plugin_t")
     } else {
-        spec.volumes
-            .iter()
-            .any(is_shared_with_driver)
+        (spec.volumes.iter().any(is_shared_with_driver) && is_csi_driver(spec))
             .then_some("container_sidecar_t")
     }
+}
+
+/// Whether a pod registers a node plugin, or has the flag that all sidecars of kubernetes-csi share. Other pods keep `container_t`, to
+/// which local policy modules refer.
+fn is_csi_driver(spec: &PodSpec) -> bool {
+    let registry = Path::new(KubeletDir::STANDARD).join("plugins_registry");
+    let is_registry = |volume: &Volume| matches!(&volume.source, Some(Source::HostPath(host)) if Path::new(&host.path) == registry);
+    let mut arguments = spec
+        .containers
+        .iter()
+        .flat_map(|it| it.command.iter().chain(&it.args));
+    spec.volumes.iter().any(is_registry) || arguments.any(|argument| argument.contains("-csi-address"))
 }
 
 fn mounts(container: &Container, volume: &Volume) -> bool {
@@ -323,16 +333,28 @@ mod tests {
                 ..Default::default()
             })
         };
-        let (driver, sidecar) = (|| mounting(privileged()), Some("container_sidecar_t"));
+        let driver = || Container {
+            args: vec!["--csi-address=/csi/csi.sock".to_owned()],
+            ..mounting(privileged())
+        };
+        let sidecar = Some("container_sidecar_t");
+        assert_eq!(
+            type_beside(mounting(privileged()), kubelet("plugins_registry/")),
+            sidecar
+        );
+        assert_eq!(
+            type_beside(mounting(privileged()), Source::EmptyDir(Default::default())),
+            None
+        );
         assert_eq!(type_beside(driver(), kubelet("plugins/disk")), sidecar);
         assert_eq!(
             type_beside(driver(), Source::EmptyDir(Default::default())),
             sidecar
         );
         assert_eq!(type_beside(driver(), Source::Projected(Default::default())), None);
-        assert_eq!(type_beside(privileged(), kubelet("plugins/disk")), None);
+        assert_eq!(type_beside(privileged(), kubelet("plugins_registry")), None);
         assert_eq!(
-            type_beside(mounting(Container::default()), kubelet("plugins/disk")),
+            type_beside(mounting(Container::default()), kubelet("plugins_registry")),
             None
         );
         assert_eq!(
