@@ -228,6 +228,7 @@ fn pod_spec(state: &State, namespace: &str, claim: &str, node: &str, mode: Mount
     let container = Container {
         name: mount_pod::CONTAINER.to_owned(),
         image: mount_pod::IMAGE.to_owned(),
+        restart_policy: mount_pod::RESTART_POLICY.to_owned(),
         volume_mounts: vec![VolumeMount {
             name: "data".to_owned(),
             mount_path: "/data".to_owned(),
