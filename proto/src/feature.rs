@@ -214,6 +214,8 @@ features! {
     InitContainerResize = 21,
     /// From this level on, Deployments and ReplicaSets count their terminating pods.
     TerminatingReplicas = 21,
+    /// From this level on, a preempted pod's condition has the uid of a preemptor in another namespace, and not its name.
+    PreemptorUid = 21,
     /// Agents serve CSI drivers and device plugins.
     NodePlugins = 21,
     /// From this level on, a regular container may have its own `restartPolicy`: older agents ignore it.

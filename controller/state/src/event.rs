@@ -143,12 +143,19 @@ pub fn failed_scheduling(key: &ObjectKey, pod: &PodRecord, message: &str, now: i
     })
 }
 
+/// Identifies a preemptor to its victim. Another namespace learns only the uid, as in Kubernetes (pkg/scheduler/framework/preemption).
+pub(crate) fn preemptor_name(victim: &ObjectKey, preemptor: &ObjectKey, uid: &str) -> String {
+    match victim.namespace() == preemptor.namespace() {
+        true => format!("{}/{}", preemptor.namespace(), preemptor.name()),
+        false => format!("pod {uid}"),
+    }
+}
+
 /// Creates the event for a preemption victim.
-pub fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, now: i64) -> PendingEvent {
+pub fn preempted(key: &ObjectKey, pod: &PodRecord, by: &ObjectKey, by_uid: &str, now: i64) -> PendingEvent {
     let message = format!(
-        "Preempted by {}/{} on node {}",
-        by.namespace(),
-        by.name(),
+        "Preempted by {} on node {}",
+        preemptor_name(key, by, by_uid),
         pod.node
     );
     for_pod(key, pod, now, |pod| {

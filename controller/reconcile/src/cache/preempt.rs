@@ -242,7 +242,7 @@ impl SchedulingCycle<'_> {
         offer: PreemptionCandidate,
     ) {
         let events = offer.victims.iter();
-        let events = events.map(|victim| event::preempted(victim.key, victim.pod, key, self.now));
+        let events = events.map(|victim| event::preempted(victim.key, victim.pod, key, &pod.uid, self.now));
         let events = events.collect();
         let victims = offer.victims.iter().map(|victim| Victim {
             pod: Some(victim.key.to_proto()),

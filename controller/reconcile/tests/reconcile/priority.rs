@@ -167,6 +167,32 @@ fn preemption_evicts_the_lowest_priority_and_reserves_capacity() {
 }
 
 #[test]
+fn victim_does_not_learn_the_name_of_a_preemptor_in_another_namespace() {
+    let mut cluster = small_cluster(&["n1"]);
+    for (name, class) in [("a", "middle"), ("b", "low")] {
+        cluster.put(from(pod_with_class(name, class, 0)));
+    }
+    cluster.put(from(proto::v1::Namespace {
+        metadata: Some(ObjectMeta {
+            namespace: String::new(),
+            ..meta("tenant")
+        }),
+        ..Default::default()
+    }));
+    cluster.converge(|_| {});
+    let mut preemptor = pod_with_class("new", "high", 0);
+    "tenant".clone_into(&mut preemptor.metadata.as_mut().unwrap().namespace);
+    cluster.put(from(preemptor));
+    cluster.step();
+    let conditions = get_pod(&cluster.state, "b").status.unwrap().conditions;
+    let preempted = conditions
+        .iter()
+        .find(|it| it.reason == "PreemptionByScheduler")
+        .unwrap();
+    assert!(!preempted.message.contains("tenant/new"), "{preempted:?}");
+}
+
+#[test]
 fn new_leader_keeps_the_nomination() {
     let mut leader = Leader::with_nodes(&["n1"]);
     leader.run(vec![put(priority_class("high", 1000, false))]);

@@ -1,10 +1,11 @@
 //! Applies a preemption: it deletes the victims and nominates the node for the pending pod.
 
+use proto::Feature;
 use proto::state::v1::Preempt;
 
 use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
-use crate::OPERATIONS_MAX;
 use crate::record::{CompactStatus, Record};
+use crate::{OPERATIONS_MAX, event};
 
 impl ApplyContext {
     /// Applies a preemption after validating it, because the scheduler may have seen an older state. Each victim must still exist and have
@@ -47,11 +48,13 @@ impl ApplyContext {
                     format!("{other} cannot be preempted: {kept}"),
                 );
             }
+            let preemptor = match self.state.supports(Feature::PreemptorUid) {
+                true => event::preemptor_name(&other, &key, &pod.uid),
+                false => format!("{}/{}", key.namespace(), key.name()),
+            };
             // The reason is Kubernetes' (pkg/apis/core/v1, PodReasonPreemptionByScheduler).
             let message = format!(
-                "{}/{} is more important ({} > {}) and gets its room",
-                key.namespace(),
-                key.name(),
+                "{preemptor} is more important ({} > {}) and gets its room",
                 pod.template.priority(),
                 ending.template.priority()
             );
