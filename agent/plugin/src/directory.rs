@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 const KUBELET_FILES: [&str; 2] = ["cpu_manager_state", "device-plugins/kubelet_internal_checkpoint"];
 /// The subdirectories that both the agent and plugins use.
 const SHARED_DIRS: [&str; 4] = ["device-plugins", "plugins", "plugins_registry", "pods"];
+/// The subdirectories through which plugins register.
+const REGISTRATION_DIRS: [&str; 2] = ["device-plugins", "plugins_registry"];
 
 /// The directory that a node shares with its plugins. Manifests hard-code [`Self::STANDARD`], but nodes on one machine each need their
 /// own directory, so the agent translates the paths that it exchanges with pods.
@@ -43,6 +45,17 @@ impl KubeletDir {
                 is_beside_kubelet: true,
             },
             false => Self::new(standard.to_owned()),
+        }
+    }
+
+    /// Returns the directory to which a pod's hostPath volumes refer. Beside a kubelet, only a pod that can register a plugin gets the
+    /// private directory. Any other pod, such as a backup agent, sees the kubelet's files.
+    pub fn for_pod<'a>(&self, host_paths: impl Iterator<Item = &'a str>) -> Self {
+        let mut entries = host_paths.filter_map(|path| Path::new(path).strip_prefix(Self::STANDARD).ok());
+        let is_plugin = entries.any(|entry| REGISTRATION_DIRS.iter().any(|name| entry.starts_with(name)));
+        match self.is_beside_kubelet && !is_plugin {
+            true => Self::new(Self::STANDARD.into()),
+            false => self.clone(),
         }
     }
 

@@ -198,3 +198,20 @@ fn files_of_a_kubelet_that_plugins_do_not_use_keep_their_paths() {
         "/var/lib/kubelet/pki"
     );
 }
+
+#[test]
+fn only_plugins_get_the_private_directory_beside_a_kubelet() {
+    let (private, pods) = (tempfile::tempdir().unwrap(), "/var/lib/kubelet/pods");
+    let beside = KubeletDir::choose(&private.path().join("standard"), private.path().to_owned());
+    let explicit = KubeletDir::new(private.path().to_owned());
+    for (directory, other, is_translated) in [
+        (&beside, "/var/lib/kubelet", false),
+        (&beside, "/var/lib/kubelet/plugins", false),
+        (&beside, "/var/lib/kubelet/plugins_registry/", true),
+        (&beside, "/var/lib/kubelet/device-plugins", true),
+        (&explicit, "/etc", true),
+    ] {
+        let path = directory.for_pod([pods, other].into_iter()).to_host(pods);
+        assert_eq!(path.starts_with(private.path()), is_translated, "{other}");
+    }
+}

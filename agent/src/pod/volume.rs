@@ -302,7 +302,9 @@ impl<'a> PodVolumes<'a> {
 
     fn prepare_source(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
         match VolumeType::new(volume) {
-            VolumeType::HostPath(host) => host_path::prepare(&self.paths.kubelet, host),
+            VolumeType::HostPath(host) => {
+                host_path::prepare(&host_path::kubelet_dir(&self.paths.kubelet, self.spec), host)
+            }
             VolumeType::Image => Ok(()), // mounted before the first container that uses it
             VolumeType::Config => self.prepare_files(volume, account),
             VolumeType::Projected => self.prepare_projected(volume, account),
@@ -426,11 +428,12 @@ impl<'a> PodVolumes<'a> {
         let mut read_only = mount.read_only || ownership == FileOwnership::Manifest;
         match VolumeType::new(volume) {
             VolumeType::HostPath(host) => {
+                let kubelet = host_path::kubelet_dir(&self.paths.kubelet, self.spec);
                 if host.r#type.is_empty() || !self.is_used(volume) {
                     // Check at every start, as container engines do. The setup did not enforce the type of an unused volume.
-                    host_path::prepare(&self.paths.kubelet, host)?;
+                    host_path::prepare(&kubelet, host)?;
                 }
-                source = self.paths.kubelet.to_host(&host.path);
+                source = kubelet.to_host(&host.path);
                 let propagates = matches!(&*mount.mount_propagation, "HostToContainer" | "Bidirectional");
                 if propagates && source.starts_with(self.paths.kubelet.path()) {
                     agent_csi::make_shared(self.paths.kubelet.path())?;

@@ -6,10 +6,22 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::PathBuf;
 
 use agent_plugin::KubeletDir;
-use proto::v1::HostPathVolumeSource;
+use proto::v1::{HostPathVolumeSource, PodSpec};
 
-use super::VolumeError;
+use super::{VolumeError, VolumeType};
 use crate::host::files::{create_missing_dirs, file_error};
+
+/// Returns the kubelet directory to which a pod's hostPath volumes refer.
+pub(super) fn kubelet_dir(node: &KubeletDir, spec: &PodSpec) -> KubeletDir {
+    node.for_pod(
+        spec.volumes
+            .iter()
+            .filter_map(|volume| match VolumeType::new(volume) {
+                VolumeType::HostPath(source) => Some(source.path.as_str()),
+                _ => None,
+            }),
+    )
+}
 
 /// Checks that the path matches its type, and creates it if the type requests that (Kubernetes, "hostPath volume types"). Without a type
 /// nothing is checked, and a missing path is created as a directory, as container engines do.

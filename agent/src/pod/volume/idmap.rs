@@ -22,7 +22,7 @@ pub(in crate::pod) fn find_unmappable(spec: &PodSpec, paths: &Paths) -> Result<O
         let containers = spec.init_containers.iter().chain(&spec.containers);
         let mounts = containers.flat_map(|container| &container.volume_mounts);
         let uses = BTreeSet::from_iter(mounts.filter(|it| it.name == volume.name).map(VolumeUse::new));
-        match is_usable(volume, &uses, paths) {
+        match is_usable(spec, volume, &uses, paths) {
             // The check of an unused hostPath still creates it, and a later volume may be inside it.
             _ if uses.is_empty() => {}
             Ok(true) => {}
@@ -82,11 +82,17 @@ impl<'a> VolumeUse<'a> {
 }
 
 /// Whether all mounts of a volume work in a user namespace.
-fn is_usable(volume: &Volume, uses: &BTreeSet<VolumeUse<'_>>, paths: &Paths) -> Result<bool, VolumeError> {
+fn is_usable(
+    spec: &PodSpec,
+    volume: &Volume,
+    uses: &BTreeSet<VolumeUse<'_>>,
+    paths: &Paths,
+) -> Result<bool, VolumeError> {
     let (root, is_host_path) = match VolumeType::new(volume) {
         VolumeType::HostPath(host) => {
-            host_path::prepare(&paths.kubelet, host)?;
-            (paths.kubelet.to_host(&host.path), true)
+            let kubelet = host_path::kubelet_dir(&paths.kubelet, spec);
+            host_path::prepare(&kubelet, host)?;
+            (kubelet.to_host(&host.path), true)
         }
         VolumeType::Persistent(driver) => match driver.mount_source(paths, true) {
             Err(VolumeError::NfsNeedsHostUsers | VolumeError::CephNeedsHostUsers) => return Ok(false),
