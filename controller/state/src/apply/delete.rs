@@ -48,6 +48,7 @@ impl ApplyContext {
             return reject(RejectionReason::Invalid, "gracePeriodSeconds is below 0");
         }
         let record = self.find(&key, &delete.uid)?;
+        self.check_forced_detach(&key, &record)?;
         if key.kind == Kind::AddressPool
             && let Some(message) = self.state.pool_deletion_error(&key)
         {

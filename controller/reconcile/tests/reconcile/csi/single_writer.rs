@@ -223,6 +223,27 @@ fn deleted_attachment_does_not_move_the_volume_of_an_init_container() {
 }
 
 #[test]
+fn deleting_an_attachment_does_not_move_the_volume_of_a_starting_pod() {
+    let mut world = World::new(&[VOLUME, CLAIM, &pod_on("b", "n2")]);
+    // The node has mounted the volume, but its report of the pod's start has not arrived.
+    let status = proto::v1::PodStatus {
+        phase: "Pending".to_owned(),
+        ..Default::default()
+    };
+    assert_applied(&world.apply(&report_by_uid(world.now, &uid("b"), "n2", Some(status), false)));
+    world.write(put(parse(&pod_on("a", "n1"))));
+    (0..10).for_each(|_| world.run_leader());
+    let name = model::csi::attachment_name("handle", csi::DRIVER, "n2");
+    let outcome = world.try_write(testkit_state::delete(Kind::VolumeAttachment, &name));
+    assert!(
+        format!("{outcome:?}").contains("delete the pod instead"),
+        "{outcome:?}"
+    );
+    world.settle();
+    assert_eq!((world.writers(), world.is_corrupt), (vec!["n2"], false));
+}
+
+#[test]
 fn pod_on_a_revoked_node_never_resumes_after_another_writer() {
     let mut world = World::new(&[
         REVOKING_DRIVER,

@@ -24,7 +24,26 @@ impl ApplyContext {
         })
     }
 
-    /// Checks a reconciler's removal of an object, if it is a VolumeAttachment. A client may delete one at any time, as in Kubernetes.
+    /// Checks a client's deletion of an object, if it is a VolumeAttachment. As in Kubernetes, the volume may be in use.
+    pub(in crate::apply) fn check_forced_detach(
+        &self,
+        key: &ObjectKey,
+        record: &Record,
+    ) -> Result<(), Rejection> {
+        let pod = record.typed::<VolumeAttachment>().and_then(|attachment| {
+            self.state
+                .csi_volume_of_attachment(attachment)?
+                .starting_pod(&attachment.spec.as_ref()?.node_name)
+        });
+        pod.map_or(Ok(()), |pod| {
+            reject(
+                RejectionReason::Forbidden,
+                format!("{key} cannot be deleted while {pod} is mounting the volume; delete the pod instead"),
+            )
+        })
+    }
+
+    /// Checks a reconciler's removal of an object, if it is a VolumeAttachment.
     pub(in crate::apply) fn check_detach(&self, key: &ObjectKey, record: &Record) -> Result<(), Rejection> {
         let attachment = record
             .typed::<VolumeAttachment>()

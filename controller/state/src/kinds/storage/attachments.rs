@@ -231,6 +231,20 @@ impl<'a> CsiVolume<'a> {
         (self.may_be_mounted(node) && self.fence_proof(node).is_none()).then_some(DetachBlocker::Mounted)
     }
 
+    /// Returns a pod that may have mounted a single-node volume without having reported its start. Only the VolumeAttachment then
+    /// distinguishes its node from one that waits for the volume.
+    pub fn starting_pod(&self, node: &str) -> Option<&'a ObjectKey> {
+        let status = self.attachment(node)?.status.as_ref()?;
+        let may_write = self.is_single_node()
+            && status.attached
+            && self.reporting_nodes().any(|other| other == node)
+            && self.fence_proof(node) != Some(FenceProof::OutOfService);
+        let mut pods = self.pods();
+        pods.retain(|(_, pod)| pod.node == node);
+        let (key, _) = pods.first()?;
+        (may_write && !pods.iter().any(|(_, pod)| has_started(pod))).then_some(*key)
+    }
+
     fn can_revoke(&self, node: &str) -> bool {
         self.is_revocable() && !self.detach_bypasses_driver(node)
     }
