@@ -159,7 +159,20 @@ pub(crate) async fn delete_one(
     // A missing object is reported only after the permission to delete it was checked.
     let before = ignore_unreadable(list::get(call, target, false).await)?;
     let options = &options.with_default_policy(call, target.kind, before.as_ref());
-    let revision = delete(call, target, options).await?;
+    let revision = match delete(call, target, options).await {
+        // After a 404, kubectl would wait forever for the generated object to disappear.
+        Err(failure)
+            if failure.code() == StatusCode::NOT_FOUND && before.as_ref().is_some_and(is_node_lease) =>
+        {
+            let message = "the Lease of a node is generated from its Node, and cannot be deleted";
+            return Err(Failure::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "MethodNotAllowed",
+                message,
+            ));
+        }
+        result => result?,
+    };
     let Some(mut before) = before else {
         return Ok(deleted_status(target, ""));
     };
@@ -235,6 +248,10 @@ fn ignore_unreadable(object: Result<Object, Failure>) -> Result<Option<Object>, 
         Err(failure) if matches!(failure.code(), StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => Ok(None),
         object => object.map(Some),
     }
+}
+
+fn is_node_lease(object: &Object) -> bool {
+    object::kind(object) == Kind::Lease && object::meta(object).namespace == "kube-node-lease"
 }
 
 /// Deletes one object, and returns the revision of the deletion.

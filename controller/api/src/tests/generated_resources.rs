@@ -98,7 +98,7 @@ async fn component_statuses_and_bindings_are_served_to_authorized_users() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restoring_the_lease_of_a_node_reports_that_it_exists() {
+async fn lease_of_a_node_cannot_be_created_or_deleted() {
     let one = TestMember::new().await;
     let endpoint = endpoint_with_roles(&one).await;
     execute(&one, join(node("n1", "n1"))).await;
@@ -108,4 +108,8 @@ async fn restoring_the_lease_of_a_node_reports_that_it_exists() {
     assert_eq!(lease["spec"]["holderIdentity"], "n1", "{lease}");
     let (_, refused) = send_request(&endpoint, admin(), "POST", path, r#"{"metadata":{"name":"n1"}}"#).await;
     assert_eq!(refused["reason"], "AlreadyExists", "{refused}");
+    for (name, code) in [("n1", 405), ("n2", 404)] {
+        let (status, body) = send_request(&endpoint, admin(), "DELETE", &format!("{path}/{name}"), "").await;
+        assert_eq!(status, code, "{body}");
+    }
 }
