@@ -38,16 +38,17 @@ pub fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
 /// Sends a request whose items come from [`to_apply_items`].
 ///
 /// An explicit default such as `schedulerName: default-scheduler` is listed as empty. An older controller refuses that if it does not
-/// know the field. It has no value to clear either, so the request is repeated without the field.
+/// know the field. It has no value to clear either, so the request is repeated without the field. The same applies to a
+/// container's `restartPolicy` that repeats the pod's.
 pub async fn apply_manifests(cluster: &Cluster, mut request: ApplyRequest) -> Result<ApplyResponse, Status> {
     loop {
         let response = cluster
             .call(request.clone(), async |mut api, request| api.apply(request).await)
             .await;
-        if !response
-            .as_ref()
-            .is_err_and(|status| remove_unknown_empty_fields(&mut request, status))
-        {
+        if !response.as_ref().is_err_and(|status| {
+            remove_unknown_empty_fields(&mut request, status)
+                || remove_redundant_policies(&mut request, status)
+        }) {
             return response;
         }
     }
@@ -145,6 +146,22 @@ fn remove_unknown_empty_fields(request: &mut ApplyRequest, status: &Status) -> b
     is_smaller
 }
 
+/// Returns whether the request has become smaller.
+fn remove_redundant_policies(request: &mut ApplyRequest, status: &Status) -> bool {
+    let mut is_smaller = false;
+    for refusal in Refusals::decode(status.details()).unwrap_or_default().refusals {
+        if refusal.path.ends_with("].restartPolicy")
+            && let Some(item) = request.items.get_mut(refusal.item as usize)
+            && let Some(spec) = item.object.as_mut().and_then(model::client_view::pod_spec_mut)
+        {
+            let bytes = spec.encoded_len();
+            model::pod_spec::restart::remove_redundant_policies(spec);
+            is_smaller |= spec.encoded_len() < bytes;
+        }
+    }
+    is_smaller
+}
+
 /// Removes `managedFields` and a Namespace's default finalizer from an exported object. The controller computes both, and older
 /// controllers reject them.
 fn without_computed_fields(mut object: Object) -> Object {
@@ -160,6 +177,31 @@ mod tests {
     use rpc::v1::Refusal;
 
     use super::*;
+
+    #[test]
+    fn refused_restart_policy_is_removed_only_if_it_is_redundant() {
+        let refusals = vec![Refusal {
+            path: "spec.containers[0].restartPolicy".to_owned(),
+            ..Refusal::default()
+        }];
+        let status = Status::with_details(
+            Code::InvalidArgument,
+            "",
+            Refusals { refusals }.encode_to_vec().into(),
+        );
+        for (policy, is_redundant) in [("Always", true), ("Never", false)] {
+            let text = format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: a}}, \
+                 spec: {{containers: [{{name: a, image: a, restartPolicy: {policy}}}]}}}}"
+            );
+            let mut request = ApplyRequest {
+                items: to_apply_items(&model::read::manifests("a.yaml", text.as_bytes()).unwrap()),
+                ..ApplyRequest::default()
+            };
+            assert_eq!(remove_redundant_policies(&mut request, &status), is_redundant);
+            assert!(!remove_redundant_policies(&mut request, &status));
+        }
+    }
 
     #[test]
     fn empty_field_that_a_controller_of_level_20_refuses_is_removed() {

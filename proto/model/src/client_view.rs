@@ -33,7 +33,7 @@ pub use self::edit::{accept, add_empty_fields};
 pub use self::kubernetes_defaults::inherit_job_labels;
 pub(crate) use self::kubernetes_defaults::remove_generated_job_labels;
 pub use self::record::{Spellings, apply_defaults};
-pub use self::spellings::{clear, inherit_spellings, pod_spec};
+pub use self::spellings::{clear, inherit_spellings, pod_spec, pod_spec_mut};
 pub(crate) use self::spellings::{copy_spellings, mark_written};
 use crate::kinds::controller_revision;
 use crate::read::{self, Manifest, ManifestErrors};

@@ -107,7 +107,8 @@ pub fn pod_spec(object: &Object) -> Option<&PodSpec> {
     template.as_ref()?.spec.as_ref()
 }
 
-pub(super) fn pod_spec_mut(object: &mut Object) -> Option<&mut PodSpec> {
+/// Like [`pod_spec`], for changing the spec.
+pub fn pod_spec_mut(object: &mut Object) -> Option<&mut PodSpec> {
     let template = match object.object.as_mut()? {
         Any::Pod(pod) => return pod.spec.as_mut(),
         Any::PodTemplate(it) => &mut it.template,

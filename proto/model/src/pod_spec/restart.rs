@@ -51,9 +51,13 @@ pub fn required_feature(spec: &PodSpec) -> Option<Feature> {
 }
 
 /// Removes the policies that only repeat the pod's. Earlier releases dropped them too, so an unchanged manifest restarts no pod.
-pub(crate) fn remove_redundant_policies(spec: &mut PodSpec) {
+pub fn remove_redundant_policies(spec: &mut PodSpec) {
+    let inherited = match spec.restart_policy.as_str() {
+        "" => "Always",
+        policy => policy,
+    };
     for container in spec.containers.iter_mut().chain(&mut spec.ephemeral_containers) {
-        if container.restart_policy == spec.restart_policy && container.restart_policy_rules.is_empty() {
+        if container.restart_policy == inherited && container.restart_policy_rules.is_empty() {
             container.restart_policy.clear();
         }
     }
