@@ -101,6 +101,19 @@ pub fn excesses(spec: &PodSpec) -> Vec<FieldError> {
     errors
 }
 
+/// Returns the CPU and memory that the containers request together.
+pub(crate) fn total_requests(spec: &PodSpec) -> impl Iterator<Item = (String, Quantity)> {
+    RESOURCES.into_iter().filter_map(|name| {
+        let amount = Some(container_requests(spec, name)).filter(|amount| !amount.is_zero())?;
+        let total = if name == "cpu" {
+            amount.to_decimal()
+        } else {
+            amount.to_binary()
+        };
+        Some((name.to_owned(), total))
+    })
+}
+
 pub(crate) fn validate(errors: &mut Errors, path: &str, spec: &PodSpec) {
     let Some(resources) = &spec.resources else { return };
     let mut supported = resources.clone();

@@ -8,8 +8,8 @@ use proto::v1::{Condition, ContainerStatus, Pod, PodStatus};
 use super::{keep, refuse_change};
 use crate::default::set_if_empty;
 use crate::kinds::job::GIVEN_UP;
-use crate::pod_spec::resize;
 use crate::pod_spec::scheduler::external_scheduler;
+use crate::pod_spec::{pod_resources, resize};
 use crate::rules::has_condition;
 use crate::validate::Errors;
 
@@ -50,6 +50,14 @@ pub fn add_container_resources(pod: &mut Pod) {
     {
         status.allocated_resources.clone_from(&resources.requests);
         status.resources = Some(resources.clone());
+    }
+    let is_allocated = is_observed
+        && !status.container_statuses.is_empty()
+        && !has_condition(&status.conditions, resize::PENDING, "True");
+    if is_allocated && spec.resources.is_none() {
+        status
+            .allocated_resources
+            .extend(pod_resources::total_requests(spec));
     }
     let init = status
         .init_container_statuses

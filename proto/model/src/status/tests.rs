@@ -68,6 +68,27 @@ fn container_has_the_resources_of_the_spec_that_its_node_has_observed() {
 }
 
 #[test]
+fn pod_is_allocated_the_sum_of_its_containers_unless_a_resize_is_pending() {
+    let resources = json!({ "requests": { "cpu": "100m", "memory": "1Gi" } });
+    let containers = ["a", "b"].map(|name| json!({ "name": name, "resources": resources }));
+    for (condition, expected) in [
+        ("Ready", json!({ "cpu": "200m", "memory": "2Gi" })),
+        ("PodResizePending", Value::Null),
+    ] {
+        let pod = json!({
+            "spec": { "containers": containers },
+            "status": { "conditions": [{ "type": condition, "status": "True" }], "containerStatuses": [{ "name": "a" }] },
+        });
+        let mut pod = object::into(parse(Kind::Pod, pod)).unwrap();
+        add_container_resources(&mut pod);
+        assert_eq!(
+            write::json(&object::from(pod))["status"]["allocatedResources"],
+            expected
+        );
+    }
+}
+
+#[test]
 fn duplicate_condition_cannot_hide_a_protected_one() {
     let [ready, lost] = ["True", "Unknown"].map(|status| json!({ "type": "Ready", "status": status }));
     let stored = json!({ "status": { "conditions": [ready] } });
