@@ -42,11 +42,16 @@ pub(super) fn review_scrape(
     node: &str,
     request: &ReviewScrapeRequest,
 ) -> Result<ReviewScrapeResponse, Status> {
-    if !matches!(request.subresource.as_str(), "metrics" | "stats") {
-        return Err(Status::invalid_argument(
-            "the subresource must be metrics or stats",
-        ));
-    }
+    let sufficient: &[&str] = match request.subresource.as_str() {
+        "healthz" => &["healthz", "proxy"],
+        "metrics" => &["metrics"],
+        "stats" => &["stats"],
+        _ => {
+            return Err(Status::invalid_argument(
+                "the subresource must be healthz, metrics or stats",
+            ));
+        }
+    };
     let client = match authenticate(state, authorities, request) {
         Ok(client) => client,
         Err(status) if status.code() == Code::Unauthenticated => {
@@ -57,11 +62,11 @@ pub(super) fn review_scrape(
         }
         Err(status) => return Err(status),
     };
-    let access = Access::for_object("get", model::Kind::Node, "", node).subresource(&request.subresource);
     let allowed = match &client.identity {
-        Identity::User { name, groups } => {
+        Identity::User { name, groups } => sufficient.iter().any(|subresource| {
+            let access = Access::for_object("get", model::Kind::Node, "", node).subresource(subresource);
             rbac::authorize(state, &RbacUser::authenticated(name, groups), &access).is_some()
-        }
+        }),
         Identity::Member(_) | Identity::Node(_) | Identity::Anonymous => false,
     };
     Ok(ReviewScrapeResponse {

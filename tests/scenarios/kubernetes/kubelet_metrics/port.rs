@@ -30,7 +30,7 @@ fn only_authorized_clients_in_the_cluster_get_metrics() {
     let (cluster, pod) = cluster_with_workload(3);
     let api = KubeClient::admin(&cluster);
     node_works_while_its_port_is_taken(&cluster, &api);
-    let for_node = "[{apiGroups: [''], resources: [nodes/metrics], resourceNames: [node-2], verbs: [get]}]";
+    let for_node = "[{apiGroups: [''], resources: [nodes/metrics, nodes/healthz], resourceNames: [node-2], verbs: [get]}]";
     cluster.apply(&account_with_rules("scraper", for_node));
     let request = json!({ "spec": {} });
     let issued = api.post(
@@ -77,6 +77,7 @@ fn proxy_needs_its_own_permission(api: &KubeClient, token: &str) {
         .fails(403, "nodes/proxy");
     scraper.get("/metrics").fails(403, "system:monitoring");
     assert_eq!(api.anonymous().get("/metrics").code, 401);
+    assert_eq!(api.get(&format!("{NODE}/proxy/healthz")).text(), "ok");
     assert_eq!(api.get(&format!("{NODE}/proxy/pods")).code, 404);
     assert_eq!(api.post(&format!("{NODE}/proxy/metrics"), &json!({})).code, 405);
     api.get(&format!("{NODE}:22/proxy/metrics")).fails(400, "port 22");
@@ -146,6 +147,8 @@ fn port_authorizes_as_the_kubelet_does(cluster: &Cluster, api: &KubeClient, toke
             &["--header", "Authorization: Bearer invalid"],
             "401",
         ),
+        ("node-2", "/healthz", &with_token, "200"),
+        ("node-1", "/healthz", &with_token, "403"),
         ("node-2", "/pods", &as_admin, "404"),
         ("node-2", "/metrics", &["--request", "POST"], "405"),
         ("node-2", "/metrics", &["--head"], "401"),
