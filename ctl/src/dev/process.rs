@@ -9,8 +9,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, sethostname};
 
 use super::layout::Process;
 use super::network;
@@ -46,14 +47,12 @@ pub(super) fn run_to_completion(command: &[String]) -> Result<(), CtlError> {
     )))
 }
 
-/// Starts a program in the background, inside `netns` if one is given, and appends its output to `log`. A controller listens only on
-/// `host`, unless the environment or its arguments override that.
-pub(super) fn start(
-    command: &[String],
-    log: &Path,
-    netns: Option<&Path>,
-    host: Ipv4Addr,
-) -> Result<i32, CtlError> {
+/// Starts a program in the background, and appends its output to its log. A controller listens only on `host`, unless the environment or
+/// its arguments override that. A process with its own network namespace also gets its own host name, which `hostNetwork` pods see.
+pub(super) fn start(process: &Process, host: Ipv4Addr) -> Result<i32, CtlError> {
+    let Process {
+        command, log, netns, ..
+    } = process;
     let (program, args) = split_program(command)?;
     let opened = |log: &Path| OpenOptions::new().create(true).append(true).open(log);
     let what = format!("failed to open {}", log.display());
@@ -88,7 +87,12 @@ pub(super) fn start(
             let netns: OwnedFd = File::open(path)
                 .map_err(CtlError::io(format!("failed to open {}", path.display())))?
                 .into();
-            network::in_netns(&netns, move || child.spawn())?
+            let name = process.name.clone();
+            network::in_netns(&netns, move || {
+                unshare(CloneFlags::CLONE_NEWUTS)?;
+                sethostname(name)?;
+                child.spawn()
+            })?
         }
     };
     let child = spawned.map_err(CtlError::io(what))?;

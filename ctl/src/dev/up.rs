@@ -115,7 +115,7 @@ async fn restart_exited(
     for entry in &mut record.processes {
         if !process::is_running(entry) {
             let host = addresses::controller_address(record.subnet);
-            entry.pid = process::start(&entry.command, &entry.log, entry.netns.as_deref(), host)?;
+            entry.pid = process::start(entry, host)?;
             entry.started = started_at(entry.pid, &entry.name)?;
             started += 1;
         }
@@ -445,7 +445,7 @@ impl Startup<'_> {
 
     /// Starts a process and records it immediately.
     fn launch(&mut self, mut entry: Process) -> Result<(), CtlError> {
-        entry.pid = process::start(&entry.command, &entry.log, entry.netns.as_deref(), self.host())?;
+        entry.pid = process::start(&entry, self.host())?;
         entry.started = started_at(entry.pid, &entry.name)?;
         self.record.processes.push(entry);
         self.record.write(self.layout)

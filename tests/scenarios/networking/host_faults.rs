@@ -122,6 +122,10 @@ fn node_behind_nat_works_and_a_wrong_address_is_reported() {
     let port = format!("{{containerPort: 8000, hostPort: 8001, hostIP: {public}}}");
     let web = start_server(&cluster, "web", "nodeName: node-2", &port);
     start_server(&cluster, "host", "nodeName: node-2, hostNetwork: true", "");
+    assert_eq!(
+        cluster.ctl_ok(&["exec", "host", "--", "hostname"]).trim(),
+        "node-2"
+    );
     cluster.apply(
         "{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {type: LoadBalancer, selector: {app: web}, \
          ports: [{port: 8002, targetPort: 8000, nodePort: 30002}]}}\n---\n\
