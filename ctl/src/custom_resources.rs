@@ -1,4 +1,4 @@
-//! Custom resources. The CRDs are fetched only if a command refers to a kind that is not built in.
+//! Custom resources. The CRDs are fetched only if a command refers to a kind that may be custom.
 
 use std::sync::OnceLock;
 
@@ -43,7 +43,13 @@ fn displayed_version(object: &Object) -> Option<Version<'static>> {
     custom::displayed_version(definition, object)
 }
 
-/// Fetches the CRDs if an argument names a kind that is not built in.
+/// Whether a CRD takes precedence over a built-in kind of the same name. The kinds without effect were added at schema level 21, so
+/// an older script means the CRD, such as Cluster API's `ipaddresses`.
+pub(crate) fn yields_to_crds(kind: Kind) -> bool {
+    kind.about().inactive_reason.is_some()
+}
+
+/// Fetches the CRDs if an argument may name a custom kind.
 pub(crate) async fn fetch_crds_if_needed(arguments: &[String], cluster: &Cluster) -> Result<(), CtlError> {
     let named = arguments
         .iter()
@@ -54,8 +60,11 @@ pub(crate) async fn fetch_crds_if_needed(arguments: &[String], cluster: &Cluster
         let kinds = word.split('/').next().unwrap_or_default();
         kinds.split(',')
     });
-    let is_unknown = |kind: &str| Kind::parse(kind).is_err() && Kind::in_category(kind).is_empty();
-    match kinds.into_iter().any(is_unknown) {
+    let may_be_custom = |name: &str| match Kind::parse(name) {
+        Ok(kind) => yields_to_crds(kind),
+        Err(_) => Kind::in_category(name).is_empty(),
+    };
+    match kinds.into_iter().any(may_be_custom) {
         true => fetch_crds(cluster).await,
         false => Ok(()),
     }

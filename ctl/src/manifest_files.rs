@@ -3,9 +3,9 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use model::Kind;
 use model::crd::Definitions;
 use model::read::{self, Manifest, ManifestErrors};
+use model::{Kind, object};
 
 use crate::custom_resources;
 use crate::error::CtlError;
@@ -15,8 +15,8 @@ const FILE_BYTES_MAX: u64 = read::TEXT_BYTES_MAX as u64;
 /// The maximum number of files that one command reads.
 const FILES_MAX: usize = 10_000;
 
-/// The end of the parser's error message for an unknown kind.
-const UNKNOWN_KIND_SUFFIX: &str = "take this object out to apply the rest";
+/// The paths in the parser's errors for a custom kind. It can look like a misspelled built-in kind, or like one with a wrong apiVersion.
+const TYPE_FIELDS: [&str; 2] = [": kind: ", ": apiVersion: "];
 
 /// The flags of commands that read manifests.
 #[derive(clap::Args, Clone, Default)]
@@ -30,7 +30,7 @@ pub(crate) struct ManifestFiles {
 }
 
 impl ManifestFiles {
-    /// Reads the manifests of the `-f` paths and of `extra_paths`. If a kind is unknown, calls `fetch_crds` to fetch the CRDs and parses
+    /// Reads the manifests of the `-f` paths and of `extra_paths`. If a kind may be custom, calls `fetch_crds` to fetch the CRDs and parses
     /// again. On failure, returns the errors of all files.
     pub(crate) async fn read_with_crds(
         &self,
@@ -38,16 +38,14 @@ impl ManifestFiles {
         fetch_crds: impl AsyncFnOnce() -> Result<(), CtlError>,
     ) -> Result<Vec<Manifest>, CtlError> {
         let files = self.load(extra_paths)?;
-        let refused = match parse(&files, read::manifests_with) {
-            Err(CtlError::Rejected(lines)) if lines.iter().any(|line| line.contains(UNKNOWN_KIND_SUFFIX)) => {
-                lines
-            }
-            read => return read,
-        };
+        let without_crds = parse(&files, read::manifests_with);
+        if !may_need_crds(&files, &without_crds) {
+            return without_crds;
+        }
         // Manifest errors are reported even if the cluster is unreachable.
         match fetch_crds().await {
             Ok(()) => parse(&files, read::manifests_with),
-            Err(_) => Err(CtlError::Rejected(refused)),
+            Err(error) => without_crds.and(Err(error)),
         }
     }
 
@@ -59,10 +57,7 @@ impl ManifestFiles {
         mut on_skipped: impl FnMut(&str),
     ) -> Result<Vec<Manifest>, CtlError> {
         let files = self.load(extra_paths)?;
-        let has_unknown_kind = |lines: &[String]| lines.iter().any(|line| line.contains(UNKNOWN_KIND_SUFFIX));
-        if let Err(CtlError::Rejected(lines)) = parse(&files, read::manifests_with)
-            && has_unknown_kind(&lines)
-        {
+        if may_need_crds(&files, &parse(&files, read::manifests_with)) {
             fetch_crds().await?;
         }
         parse(&files, |name, bytes, definitions| {
@@ -147,16 +142,36 @@ impl ManifestFiles {
     }
 }
 
+/// Whether the cluster's CRDs could change the result of parsing.
+fn may_need_crds(files: &[(String, Vec<u8>)], result: &Result<Vec<Manifest>, CtlError>) -> bool {
+    match result {
+        Ok(manifests) => manifests
+            .iter()
+            .any(|it| object::kind(&it.object).is_replaceable()),
+        Err(CtlError::Rejected(lines)) => {
+            let mut replaceable = Kind::ALL.into_iter().filter(|kind| kind.is_replaceable());
+            lines
+                .iter()
+                .any(|line| TYPE_FIELDS.iter().any(|field| line.contains(field)))
+                || replaceable.any(|kind| files.iter().any(|(_, bytes)| contains(bytes, kind.api_version())))
+        }
+        Err(_) => false,
+    }
+}
+
+fn contains(bytes: &[u8], word: &str) -> bool {
+    bytes.windows(word.len()).any(|part| part == word.as_bytes())
+}
+
 /// Parses all files. Custom kinds come from the fetched CRDs and from CRDs in the files themselves.
 fn parse(
     files: &[(String, Vec<u8>)],
     mut manifests: impl FnMut(&str, &[u8], &Definitions) -> Result<Vec<Manifest>, ManifestErrors>,
 ) -> Result<Vec<Manifest>, CtlError> {
     let mut definitions = custom_resources::cached_crds();
-    let word = Kind::CustomResourceDefinition.as_str().as_bytes();
     for (name, bytes) in files {
         // Collect CRDs only from files that contain the kind's name, so that the other files are not parsed twice.
-        if bytes.windows(word.len()).any(|part| part == word) {
+        if contains(bytes, Kind::CustomResourceDefinition.as_str()) {
             read::collect_definitions(name, bytes, &mut definitions);
         }
     }

@@ -4,6 +4,7 @@ pub(crate) use client::key::{display_key, key};
 use model::{Kind, crd};
 use proto::state::v1::Key;
 
+use crate::custom_resources::{cached_crds, yields_to_crds};
 use crate::error::CtlError;
 
 /// The arguments of `get`, `delete` and similar subcommands.
@@ -71,15 +72,16 @@ impl ResourceType {
 
 /// Finds a kind by any of its names, including custom resources.
 fn parse_resource_type(text: &str) -> Result<ResourceType, CtlError> {
-    let found = parse_kind(text).map(ResourceType::from);
-    found.or_else(|error| {
-        let known = crate::custom_resources::cached_crds();
-        let definition = known.resolve_name(text).ok_or(error)?;
-        Ok(ResourceType {
-            kind: definition.kind(),
-            definition: definition.name().to_owned(),
-        })
-    })
+    let (built_in, crds) = (parse_kind(text), cached_crds());
+    match crds.resolve_name(text) {
+        Some(definition) if built_in.as_ref().map_or(true, |kind| yields_to_crds(*kind)) => {
+            Ok(ResourceType {
+                kind: definition.kind(),
+                definition: definition.name().to_owned(),
+            })
+        }
+        _ => built_in.map(ResourceType::from),
+    }
 }
 
 /// Finds a built-in kind by any of its names.

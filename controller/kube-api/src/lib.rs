@@ -212,6 +212,9 @@ impl KubeEndpoint {
         let definitions = self.process.definitions();
         let path = request.uri().path();
         let place = match Route::parse(path) {
+            Ok(Route::Objects(target)) if target.kind.is_replaceable() => {
+                crd::resolve_path(&definitions, path).unwrap_or(Route::Objects(target))
+            }
             Ok(place) => place,
             Err(failure) => crd::resolve_path(&definitions, path).ok_or(failure)?,
         };

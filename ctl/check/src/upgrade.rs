@@ -250,13 +250,14 @@ fn check_crd_name(crd: &Object, _: &[Object]) -> Vec<String> {
     let is_new = |kind: Kind| {
         schema_level::for_object(&object::with_key(kind, "", "")) == Feature::InactiveKinds.level()
     };
-    if Kind::ALL.into_iter().any(|kind| kind.group() == group) {
+    let built_in = Kind::ALL.into_iter().find(|kind| kind.group() == group);
+    if built_in.is_some_and(|kind| !kind.is_replaceable()) {
         vec![format!(
             "the built-in API group {group} will hide its objects; export them, and delete the CRD"
         )]
-    } else if Kind::parse(plural).is_ok_and(is_new) {
+    } else if built_in.is_none() && Kind::parse(plural).is_ok_and(is_new) {
         vec![format!(
-            "`{plural}` will name a built-in kind in ctl and kubectl; write `{name}` in scripts"
+            "`{plural}` will name a built-in kind in kubectl; write `{name}` in scripts"
         )]
     } else {
         Vec::new()

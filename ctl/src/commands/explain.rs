@@ -78,9 +78,10 @@ impl ExplainArgs {
         self.path.as_deref().unwrap_or_default()
     }
 
-    /// Returns whether the kind is built in.
+    /// Returns whether the kind is built in, whichever CRDs the cluster has.
     pub(crate) fn is_builtin_kind(&self) -> bool {
-        Kind::parse(self.full_path().split('.').next().unwrap_or_default()).is_ok()
+        Kind::parse(self.full_path().split('.').next().unwrap_or_default())
+            .is_ok_and(|kind| !crate::custom_resources::yields_to_crds(kind))
     }
 }
 

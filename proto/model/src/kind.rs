@@ -100,6 +100,12 @@ impl Kind {
         matches!(self, Kind::CustomObject | Kind::ClusterCustomObject)
     }
 
+    /// Whether CRDs may define this kind's API group. They then take precedence over its built-in kinds, which have no effect. Releases
+    /// up to schema level 20 lacked these groups, so a cluster may have such CRDs.
+    pub fn is_replaceable(self) -> bool {
+        matches!(self.group(), "resource.k8s.io" | "flowcontrol.apiserver.k8s.io")
+    }
+
     /// Whether Kubernetes has this kind built in. Bulkhead's own kinds, like custom resources, have no protobuf encoding in the
     /// Kubernetes API.
     pub fn is_kubernetes(self) -> bool {

@@ -124,3 +124,84 @@ fn kubectl_and_ctl_manage_custom_resources() {
         "TCP"
     );
 }
+
+/// Releases up to schema level 20 lacked the first three kinds, and accepted these CRDs.
+#[test]
+fn custom_kinds_work_beside_built_in_kinds_of_the_same_name() {
+    let test = "custom_kinds_work_beside_built_in_kinds_of_the_same_name";
+    if !can_run(test, &["ip", "nft", "python3"]) || !Release::New.ensure_downloaded(test) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    let tools = Tools::new(&cluster, Release::New);
+    for (group, kind, plural, name) in [
+        (
+            "resource.k8s.io",
+            "ResourceClaim",
+            "resourceclaims",
+            "resourceclaims",
+        ),
+        (
+            "flowcontrol.apiserver.k8s.io",
+            "FlowSchema",
+            "flowschemas",
+            "flowschemas",
+        ),
+        ("example.com", "IPAddress", "ipaddresses", "ipaddresses"),
+        ("example.org", "Service", "services", "services.example.org"),
+    ] {
+        let apply = |file: &str, text: &str| {
+            let text = text
+                .replace("example.com", group)
+                .replace("Widget", kind)
+                .replace("widgets", plural);
+            let path = cluster.write_file(file, &text);
+            cluster.ctl_ok(&["apply", path.to_str().expect("a path")]);
+        };
+        let approved = "metadata: {annotations: {api-approved.kubernetes.io: unapproved}, ";
+        apply("crd.yaml", &WIDGET_CRD.replace("metadata: {", approved));
+        tools.kubectl(&format!(
+            "wait --for=condition=established crd/{plural}.{group} {}",
+            timeout_flag(50)
+        ));
+        apply("object.yaml", WIDGET);
+        assert!(
+            cluster
+                .ctl_ok(&["get", name, "one", "-o", "yaml"])
+                .contains("color: red"),
+            "{kind}"
+        );
+
+        // This command refreshes kubectl's discovery cache.
+        let resources = tools.kubectl(&format!("api-resources -o name --api-group={group}"));
+        assert_eq!(resources.trim(), format!("{plural}.{group}"));
+        tools.kubectl("apply --server-side -f object.yaml");
+        assert_eq!(
+            tools.kubectl(&format!("get {plural}.{group} one -o jsonpath={{.spec.size}}")),
+            "3"
+        );
+        let schema = tools.kubectl(&format!("explain {plural}.spec --api-version={group}/v1"));
+        assert!(schema.contains("What a widget should be."), "{schema}");
+    }
+    assert!(
+        cluster
+            .ctl_ok(&["explain", "ipaddresses.spec.size"])
+            .contains("size <integer>")
+    );
+    assert!(tools.kubectl("get services").contains("kubernetes"));
+    assert!(
+        !cluster
+            .ctl_ok(&["get", "ipaddresses.networking.k8s.io"])
+            .contains("one")
+    );
+
+    tools.kubectl(&format!(
+        "delete crd resourceclaims.resource.k8s.io {}",
+        timeout_flag(50)
+    ));
+    assert!(
+        tools
+            .kubectl("api-resources --api-group=resource.k8s.io")
+            .contains("deviceclasses")
+    );
+}

@@ -23,8 +23,8 @@ fn groups(definitions: &Definitions) -> BTreeMap<&str, Vec<&str>> {
         let versions = groups.entry(definition.group()).or_default();
         versions.extend(definition.versions().iter().map(|version| version.name()));
     }
-    // A CRD from an earlier release must not hide a group that has since become built-in.
-    for kind in Kind::ALL {
+    // A CRD from an earlier release must not hide a group on which the cluster now acts.
+    for kind in Kind::ALL.into_iter().filter(|kind| !kind.is_replaceable()) {
         groups.remove(kind.group());
     }
     for versions in groups.values_mut() {
@@ -40,13 +40,16 @@ fn group(name: &str, versions: &[&str]) -> Value {
     json!({ "name": name, "versions": versions, "preferredVersion": versions.first() })
 }
 
-/// Adds the groups of CRDs to a discovery response in either format.
+/// Adds the groups of CRDs to a discovery response in either format. They replace built-in groups of the same name.
 pub(crate) fn add_crd_groups(document: &mut Value, definitions: &Definitions) {
     let groups = groups(definitions);
+    let is_replaced = |name: &Value| name.as_str().is_some_and(|name| groups.contains_key(name));
     if let Some(Value::Array(entries)) = document.get_mut("groups") {
+        entries.retain(|entry| !is_replaced(&entry["name"]));
         entries.extend(groups.iter().map(|(name, versions)| group(name, versions)));
     }
     if let Some(Value::Array(entries)) = document.get_mut("items") {
+        entries.retain(|entry| !is_replaced(&entry["metadata"]["name"]));
         entries.extend(groups.iter().map(|(name, versions)| {
             let versions = versions.iter().map(|version| {
                 let resources = crds_in_version(definitions, name, version);
@@ -159,11 +162,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stored_crd_does_not_hide_a_built_in_group() {
+    fn stored_crd_does_not_hide_an_active_group() {
         let text = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: things.example.com}, \
                     spec: {group: example.com, scope: Cluster, names: {kind: Thing, plural: things}, \
                     versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]}}";
-        for (group, count) in [("example.com", 1), ("resource.k8s.io", 0)] {
+        for (group, count) in [
+            ("example.com", 1),
+            ("resource.k8s.io", 1),
+            ("certificates.k8s.io", 0),
+        ] {
             let manifest = model::read::manifests("test.yaml", text.as_bytes())
                 .unwrap()
                 .remove(0);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use model::Kind;
 use model::crd::Definition;
 use serde_json::{Value, json};
 
@@ -53,12 +54,17 @@ impl Document {
         packing.into_inner()?.finish()
     }
 
+    fn replaces(&self, kind: Kind) -> bool {
+        kind.is_replaceable() && self.crds.iter().any(|crd| crd.group() == kind.group())
+    }
+
     fn write(&self, out: &mut impl Write) -> io::Result<()> {
         let covers = |version: &str| self.api_version.as_ref().is_none_or(|own| own == version);
         let mut built_in = Schemas::new(self.format);
         let mut resources: Vec<Resource> = Vec::new();
         for version in discovery::versions().filter(|version| covers(version)) {
-            let kinds = response::kinds_in_version(version).filter(|kind| !kind.is_custom());
+            let kinds =
+                response::kinds_in_version(version).filter(|kind| !kind.is_custom() && !self.replaces(*kind));
             resources.extend(kinds.map(|kind| built_in.add_kind(kind, version)));
         }
         let mut custom = Vec::new();

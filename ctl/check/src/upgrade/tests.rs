@@ -121,7 +121,8 @@ fn ingress_is_reported_if_another_namespace_owns_its_host_and_does_not_share_it(
 #[test]
 fn crd_is_reported_if_a_new_kind_takes_its_group_or_plural() {
     for (name, count) in [
-        ("deviceclasses.resource.k8s.io", 1),
+        ("deviceclasses.resource.k8s.io", 0),
+        ("things.certificates.k8s.io", 1),
         ("ipaddresses.example.com", 1),
         ("services.example.com", 0),
     ] {

@@ -160,7 +160,9 @@ fn validate_group(
 ) {
     let group = spec.group.as_str();
     errors.check("spec.group", name::validate_dns1123_subdomain(group));
-    let is_own = Kind::ALL.into_iter().any(|kind| kind.group() == group);
+    let is_own = Kind::ALL
+        .into_iter()
+        .any(|kind| kind.group() == group && !kind.is_replaceable());
     if is_own || !group.contains('.') {
         let message =
             "must be a domain such as example.com; built-in API groups cannot have custom resources";

@@ -73,7 +73,8 @@ impl Reader<'_> {
             return self.read_list(root, levels - 1, listed.map(|kind| (api_version.as_str(), kind)));
         }
         let found = Kind::from_manifest(&api_version, &kind);
-        if let (Err(_), Some(definition)) = (&found, self.find_definition(&api_version, &kind)) {
+        let may_be_custom = found.as_ref().map_or(true, |kind| kind.is_replaceable());
+        if may_be_custom && let Some(definition) = self.find_definition(&api_version, &kind) {
             let version = api_version.split_once('/').map_or("", |(_, version)| version);
             if let Some(version) = definition.version(version) {
                 self.read_custom_resource(root, &version);
