@@ -13,8 +13,6 @@ use std::time::Duration;
 
 use base::error_chain;
 use daemon::runtime_thread::RuntimeThread;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use runtime::cgroup::Layout;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -411,26 +409,6 @@ async fn serve(
         traffic: shared.traffic.clone(),
     };
     let before = node.settings.local_address();
-    // Unlike `select!`, this set polls only the loop that was woken. The code of the idle loops then stays out of memory.
-    let mut loops = FuturesUnordered::from_iter([
-        health.run_ticker().boxed_local(),
-        restored.reconcile_network,
-        subsystems::run(shared.clone(), objects.subscribe(), reached_sender).boxed_local(),
-        token_client::forward_requests(link.clone(), restored.token_requests).boxed_local(),
-        node.csi_link.run().boxed_local(),
-        node.csi
-            .run(crate::devices::registry_handler(node.devices.clone()))
-            .boxed_local(),
-        node.devices.clone().serve().boxed_local(),
-        renew::run(link.clone()).boxed_local(),
-        pressure::run(node.clone(), pods.clone(), &shared.pressure).boxed_local(),
-        spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout).boxed_local(),
-        crate::kubelet_logs::maintain(node.clone(), pods.clone()).boxed_local(),
-        gc::run(node.images.clone(), node.settings.logs_dir(), pods.clone()).boxed_local(),
-        shared.usage.run(node).boxed_local(),
-        kubelet_port.run(options.kubelet_port).boxed_local(),
-        daemon::metrics::serve(metrics_listener, metrics_source).boxed_local(),
-    ]);
     notify("READY=1");
     tokio::select! {
         biased;
@@ -444,11 +422,24 @@ async fn serve(
         () = wait_until_ledger_needs_reopening(node.clone(), pods.clone()) => return Err(RunError::LedgerUnwritable),
         () = session.finished() => return Err(RunError::Session),
         // None of the following futures ever completes.
-        _ = loops.next() => {}
+        () = health.run_ticker() => {}
+        () = restored.reconcile_network => {}
+        () = subsystems::run(shared.clone(), objects.subscribe(), reached_sender) => {}
+        () = token_client::forward_requests(link.clone(), restored.token_requests) => {}
+        () = node.csi_link.run() => {}
+        () = node.csi.run(crate::devices::registry_handler(node.devices.clone())) => {}
+        () = node.devices.clone().serve() => {}
+        () = renew::run(link.clone()) => {}
+        () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}
+        () = spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
+        () = crate::kubelet_logs::maintain(node.clone(), pods.clone()) => {}
+        () = gc::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
+        () = shared.usage.run(node) => {}
+        () = kubelet_port.run(options.kubelet_port) => {}
+        () = daemon::metrics::serve(metrics_listener, metrics_source) => {}
         never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_trim_failure) => match never {},
         never = daemon::systemd::watchdog(log_notify_failure) => match never {},
     }
-    drop(loops);
     notify("STOPPING=1");
     tracing::info!("stopping");
     Ok(())
