@@ -1,6 +1,6 @@
 //! Records the outcomes of client calls and the changes that members apply, in order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -16,9 +16,11 @@ use tokio::time::Instant;
 
 use super::network::{Host, Network};
 
-/// The longest delay between the leader's decision that a node is lost and its application. Heartbeats granted in between came too late to
-/// affect the decision.
+/// The longest delay between the leader's decision that a node is lost and its application, while the cluster has a quorum. Heartbeats
+/// granted in between came too late to affect the decision.
 const DECISION_DELAY_MAX: Duration = Duration::from_secs(4);
+/// How long other commands may precede that decision, both before the loss of a quorum and after its return.
+const QUEUE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// One change of one object, which must be identical on every member.
 #[derive(Clone, Debug, PartialEq)]
@@ -89,12 +91,20 @@ struct Inner {
     leaders: BTreeMap<u64, MemberId>,
     /// For each node, the expiry and the reply time of each granted lease.
     granted: BTreeMap<String, Vec<(Instant, Instant)>>,
+    /// The times of all commits and grants, each of which needs a quorum.
+    quorum_times: BTreeSet<Instant>,
     /// Nodes that are marked lost, and since when.
     lost: BTreeMap<String, Instant>,
     violations: Vec<String>,
 }
 
 impl Inner {
+    /// Whether a grant was certainly earlier than a decision that is applied now. Without a quorum, a decision can wait for any time.
+    fn precedes_decision(&self, grant: Instant, now: Instant) -> bool {
+        let next_quorum = self.quorum_times.range(grant + QUEUE_DELAY_MAX..).next();
+        grant + DECISION_DELAY_MAX < now && next_quorum.is_some_and(|time| *time + QUEUE_DELAY_MAX < now)
+    }
+
     /// Checks that a node is not marked lost within a lease of a heartbeat that any leader granted.
     fn node_changed(&mut self, node: &NodeObject) {
         let name = node.metadata.clone().unwrap_or_default().name;
@@ -106,8 +116,7 @@ impl Inner {
             let now = Instant::now();
             self.lost.insert(name.clone(), now);
             let granted = self.granted.get(&name).into_iter().flatten();
-            // A delayed heartbeat may have been granted after the decision.
-            let late = granted.filter(|(expiry, told)| *expiry > now && *told + DECISION_DELAY_MAX < now);
+            let late = granted.filter(|(expiry, told)| *expiry > now && self.precedes_decision(*told, now));
             if let Some((expiry, _)) = late.max() {
                 let left = *expiry - now;
                 self.violations.push(format!(
@@ -188,6 +197,7 @@ impl History {
     pub(super) fn record_grant(&self, node: &str, sent: Instant, lease: Duration) {
         let told = Instant::now();
         let mut inner = self.lock();
+        inner.quorum_times.insert(told);
         if inner.lost.get(node).is_some_and(|since| *since < sent) {
             let what = format!("node {node} is granted a lease while it is marked lost");
             inner.violations.push(what);
@@ -309,6 +319,7 @@ impl History {
                 if let Some(Any::Node(node)) = &change.object.object {
                     inner.node_changed(node);
                 }
+                inner.quorum_times.insert(Instant::now());
                 inner.changes.insert(revision, change);
             }
         }
@@ -336,4 +347,15 @@ pub(super) fn named_value(of: &Object) -> Option<(String, String)> {
 /// Returns an object's resource version.
 pub(super) fn version(of: &Object) -> u64 {
     object::meta(of).resource_version.parse().unwrap_or(0)
+}
+
+#[test]
+fn only_a_lost_quorum_excuses_a_late_decision() {
+    let grant = Instant::now();
+    let at = |ms| grant + Duration::from_millis(ms);
+    let mut inner = Inner::default();
+    inner.quorum_times.extend([at(20), at(5_190)]);
+    assert!(!inner.precedes_decision(grant, at(5_200)));
+    inner.quorum_times.insert(at(2_000));
+    assert!(inner.precedes_decision(grant, at(5_200)));
 }
